@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from hetertrain.startup import fork_by_default, large_imports
-from tests.support.marks import SLOW_FILE
+from hetertrain_core.base.startup import fork_by_default, large_imports
+from tests.support.plugins.marks import SLOW_FILE
 from tests.support.processes import fork_server
 
 pytest_plugins = [
-    "tests.support.costs.plugin",
-    "tests.support.hangs",
-    "tests.support.scheduling",
-    "tests.support.skips",
+    "tests.support.plugins.costs",
+    "tests.support.plugins.hangs",
+    "tests.support.plugins.scheduling",
+    "tests.support.plugins.skips",
 ]
 QUICK = "not slow and not soak"
 """The selection of script/test."""

@@ -53,7 +53,7 @@ jobs:
       - run: python -m pip install -c constraints.txt -e '.[dev]'
       - name: Downgrade PyTorch, and the libraries that depend on its version
         run: python -m pip install torch==2.9.0 accelerate torchmetrics transformers
-      - run: python -m pytest tests/unit/vehicle/training tests/unit/shared/task
+      - run: python -m pytest tests/unit/vehicle/trainer tests/unit/library/task
 
   arm:
     # Real ARM processors must reproduce the digests in tests/golden, which come from x86-64.
@@ -73,7 +73,7 @@ jobs:
           SUDO: sudo
       - run: >-
           .venv/bin/pytest --numprocesses auto --dist loadgroup
-          tests/unit/shared tests/unit/vehicle tests/integration/vehicle tests/simulation/test_pinned.py
+          tests/unit/library tests/unit/vehicle tests/integration/vehicle tests/simulation/test_pinned.py
 
   laptop:
     strategy:

@@ -8,14 +8,14 @@ from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
 
-from hetertrain.cli import Command
-from hetertrain.cli.broker_command import BROKER_RENEW
-from hetertrain.cli.table import print_json
-from hetertrain.config import Settings
-from hetertrain.errors import SettingsError
-from hetertrain.startup import large_imports
+from hetertrain._cli import Command
+from hetertrain._cli.broker_command import BROKER_RENEW
+from hetertrain._cli.table import print_json
 from hetertrain_cloud.backup import commands as backup
 from hetertrain_cloud.cluster import commands as cluster
+from hetertrain_core.base.config import Settings
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.base.startup import large_imports
 
 NEEDS = ("torch", "fastapi")
 NOT_CLEAN = 1
@@ -44,7 +44,7 @@ def run_replay(arguments: argparse.Namespace) -> int:
     from hetertrain_cloud.aggregator.private.journal import replay_private
     from hetertrain_cloud.aggregator.replay import replay
     from hetertrain_cloud.store.history import JobHistory
-    from hetertrain_cloud.store.privacy_record import plan_of
+    from hetertrain_cloud.store.records.privacy_record import plan_of
 
     settings = arguments.settings
     layout = settings.first_model(on_result=lambda _: None).layout
@@ -65,7 +65,7 @@ def run_replay(arguments: argparse.Namespace) -> int:
 def run_cloud(arguments: argparse.Namespace) -> int:
     """Be the cloud side until stopped."""
     with large_imports():
-        from hetertrain_cloud.control.sso.relying_party import check_installation
+        from hetertrain_cloud.control.access.sso.relying_party import check_installation
         from hetertrain_cloud.server.supervisor import Supervisor
 
     arguments.settings.key_holders.check()
@@ -89,12 +89,12 @@ def add_broker_files_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_broker_files(arguments: argparse.Namespace) -> int:
     """Write certificates and first access rights for a Mosquitto."""
-    from hetertrain.identity.security import utc_now
     from hetertrain_cloud.backup.resume import check_complete
+    from hetertrain_cloud.control.access.pki.api_hosts import api_hosts, shared_host_warning
+    from hetertrain_cloud.control.access.pki.authority import Authority
     from hetertrain_cloud.control.broker.first_files import write_broker_files
-    from hetertrain_cloud.control.pki.api_hosts import api_hosts, shared_host_warning
-    from hetertrain_cloud.control.pki.authority import Authority
     from hetertrain_cloud.control.settings import split_hosts
+    from hetertrain_core.identity.security import utc_now
 
     settings = arguments.settings
     check_complete(settings)
@@ -111,10 +111,10 @@ def run_broker_files(arguments: argparse.Namespace) -> int:
 
 def run_authority_create(arguments: argparse.Namespace) -> int:
     """Create the fleet's authority and a token for the first admin, where they are missing."""
-    from hetertrain.identity.security import utc_now, write_private
     from hetertrain_cloud.backup.resume import check_complete
-    from hetertrain_cloud.control.pki.authority import Authority
+    from hetertrain_cloud.control.access.pki.authority import Authority
     from hetertrain_cloud.server.bootstrap import BOOTSTRAP_FILE, new_token
+    from hetertrain_core.identity.security import utc_now, write_private
 
     settings = arguments.settings
     check_complete(settings)
@@ -131,9 +131,9 @@ def run_authority_create(arguments: argparse.Namespace) -> int:
 
 def run_authority_adopt(arguments: argparse.Namespace) -> int:
     """Make a PostgreSQL database accept another authority."""
-    from hetertrain.identity.security import read_certificate, utc_now
-    from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE
-    from hetertrain_cloud.control.pki.shared_authority import bind, open_authority
+    from hetertrain_cloud.control.access.pki.authority import CERTIFICATE_FILE
+    from hetertrain_cloud.control.access.pki.shared_authority import bind, open_authority
+    from hetertrain_core.identity.security import read_certificate, utc_now
 
     settings = arguments.settings
     read_certificate(settings.authority / CERTIFICATE_FILE)  # A wrong folder gets no new authority.
@@ -155,8 +155,8 @@ def run_authority_adopt(arguments: argparse.Namespace) -> int:
 
 def run_authority_extend(arguments: argparse.Namespace) -> int:
     """Give the fleet's authority another ten years, with the same key."""
-    from hetertrain.identity.security import read_certificate, utc_now
-    from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE, Authority
+    from hetertrain_cloud.control.access.pki.authority import CERTIFICATE_FILE, Authority
+    from hetertrain_core.identity.security import read_certificate, utc_now
 
     settings = arguments.settings
     read_certificate(settings.authority / CERTIFICATE_FILE)  # A wrong folder gets no new authority.

@@ -5,24 +5,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from hetertrain.identity.certificate_watch import Presented
-from hetertrain.storage.writer import Writer
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.node.uplink import Heard
+from hetertrain_core.identity.certificate_watch import Presented
+from hetertrain_core.link.uplink.uplink import Heard
+from hetertrain_core.protocol import topics
+from hetertrain_core.storage.writer import Writer
+from hetertrain_core.transport import mqtt
 from hetertrain_edge.driver import GatewayDriver, Side
 from hetertrain_edge.relay.cell_files import CellFiles
 from hetertrain_edge.relay.cell_inboxes import CellInboxes
 from hetertrain_edge.relay.cell_needs import Prefetching
 from hetertrain_edge.relay.cell_orders import SHARD_ORDERS_MAX, CellOrders
-from hetertrain_edge.relay.cell_presence import Presence, Shard
-from hetertrain_edge.relay.cell_questions import CellQuestions
+from hetertrain_edge.relay.cell_queries import CellQuestions
 from hetertrain_edge.relay.cell_renewals import Renewals
 from hetertrain_edge.relay.cell_report import CellReport
 from hetertrain_edge.relay.interface import Relay
 from hetertrain_edge.relay.job_notices import JobOrders, PooledValues
 from hetertrain_edge.relay.saved_evaluation import CellEvaluation
 from hetertrain_edge.relay.saved_statuses import SavedStatuses
+from hetertrain_edge.relay.shard_presence import Presence, Shard
 
 LOOK_SECONDS = 1.0
 

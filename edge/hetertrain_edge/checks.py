@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from hetertrain.core.tiers import TIERS
-from hetertrain.doctor.checks_link import link_check
-from hetertrain.doctor.checks_node import node_checks
-from hetertrain.doctor.run import Check
-from hetertrain.transport.endpoint import Endpoint
-from hetertrain.wire import topics
-from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.server.downlink import Downlink
+from hetertrain._cli.doctor.checks_link import link_check
+from hetertrain._cli.doctor.checks_node import node_checks
+from hetertrain._cli.doctor.run import Check
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.protocol import topics
+from hetertrain_core.transport.endpoint import Endpoint
 from hetertrain_edge.service import EdgeSettings
 
 

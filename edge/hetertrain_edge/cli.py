@@ -6,10 +6,10 @@ import argparse
 from collections.abc import Sequence
 from typing import Any
 
-from hetertrain.cli import Command, enrol_command
-from hetertrain.cli.broker_command import BROKER_RENEW
-from hetertrain.config import Settings
-from hetertrain.doctor.run import Check, doctor_command
+from hetertrain._cli import Command, enrol_command
+from hetertrain._cli.broker_command import BROKER_RENEW
+from hetertrain._cli.doctor.run import Check, doctor_command
+from hetertrain_core.base.config import Settings
 
 NEEDS = ("iotcore",)
 
@@ -24,13 +24,13 @@ def run_edge(arguments: argparse.Namespace) -> int:
 
 def run_cell(arguments: argparse.Namespace) -> int:
     """Be one shard until stopped."""
-    from hetertrain_edge.cell.service import CellService
+    from hetertrain_edge.shard.service import CellService
 
     return CellService(arguments.settings, arguments.log_level, logs_json=arguments.log_json).run()
 
 
 def _cell_settings() -> type[Settings]:
-    from hetertrain_edge.cell.settings import CellSettings
+    from hetertrain_edge.shard.settings import CellSettings
 
     return CellSettings
 

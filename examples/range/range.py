@@ -12,8 +12,7 @@ import torch
 from pydantic import BaseModel, Field
 from torch import nn
 
-from hetertrain import Node, Task, read_columns
-from hetertrain.table_arrays import Table
+from hetertrain import Node, Table, Task, read_columns
 
 KINDS = {"compact": 25, "family": 35, "van": 50, "lorry": 120, "bus": 160}
 """What each takes in a minute, roughly, in Wh: light vehicles count as much as heavy ones."""

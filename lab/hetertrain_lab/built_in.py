@@ -7,8 +7,8 @@ from contextlib import suppress
 
 import torch
 
-from hetertrain.errors import TaskError
-from hetertrain.task import Node, Task
+from hetertrain._task import Node, Task
+from hetertrain_core.base.errors import TaskError
 
 
 class BuiltInTask(Task):

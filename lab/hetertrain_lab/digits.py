@@ -20,8 +20,8 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
-from hetertrain.errors import TaskError, install_advice
-from hetertrain.task import Node
+from hetertrain._task import Node
+from hetertrain_core.base.errors import TaskError, install_advice
 from hetertrain_lab.built_in import BuiltInTask, arrived, num_arrived
 from hetertrain_lab.case import CASE_EXAMPLES, Case
 from hetertrain_lab.driving import Batch, read_share, shuffled_batches

@@ -25,8 +25,8 @@ from numpy.typing import NDArray
 from pydantic import BaseModel, Field
 from torch import nn
 
-from hetertrain.errors import TaskError
-from hetertrain.task import Node
+from hetertrain._task import Node
+from hetertrain_core.base.errors import TaskError
 from hetertrain_lab.built_in import BuiltInTask, arrived, num_arrived
 from hetertrain_lab.case import CASE_EXAMPLES, Case
 

@@ -12,7 +12,7 @@ from functools import cache
 import torch
 from torch import nn
 
-from hetertrain.task import Node
+from hetertrain._task import Node
 from hetertrain_lab.built_in import BuiltInTask
 from hetertrain_lab.driving import Batch, read_share, shuffled_batches
 

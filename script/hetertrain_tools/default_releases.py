@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from hetertrain_lab.bench.learning.verdicts import defaults, sources
+from hetertrain_bench.learning.verdicts import defaults, sources
 
 RELEASES = {3: 300, 12: 100, 30: 100, 300: 20}
 """By the size of the fleet."""

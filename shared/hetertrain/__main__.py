@@ -2,7 +2,7 @@
 
 import sys
 
-from hetertrain.cli import main
+from hetertrain._cli import main
 
 if __name__ == "__main__":
     sys.exit(main())

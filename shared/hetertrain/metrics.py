@@ -30,11 +30,12 @@ from typing import Any, Literal
 
 import numpy as np
 
-from hetertrain.core.results import ambiguities, average_precision, box_conventions, boxes, pooling
-from hetertrain.core.results import masks as pixels
-from hetertrain.core.results.metrics import Poolable, Reading
-from hetertrain.core.results.pooling import Floats, Kind, Statistic
-from hetertrain.errors import TrainError
+from hetertrain._metrics import ambiguities, box_conventions, boxes
+from hetertrain._metrics import masks as pixels
+from hetertrain_core.base.errors import TrainError
+from hetertrain_core.evaluation import average_precision, pooling
+from hetertrain_core.evaluation.pooling import Floats, Kind, Statistic
+from hetertrain_core.learning.metrics import Poolable, Reading
 
 __all__ = ["Metric", "auc", "f1", "iou", "mean_average_precision", "quantile", "r2", "rmse"]
 

@@ -15,15 +15,15 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from playwright.sync_api import Browser, Page, Playwright, sync_playwright
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
-from hetertrain.wire.reports import LogLines, LogRequest
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.reports import LogLines, LogRequest
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.transport import mqtt
 from tests.browser.looking import Looker, chromium
 from tests.support.builders import make_state
 from tests.support.cloud.control import PASSWORD
-from tests.support.cloud.stored_question import store_result
+from tests.support.cloud.stored_query import store_result
 from tests.support.processes.production import STEPPED, Production
 from tests.support.waiting import WAIT_SECONDS
 

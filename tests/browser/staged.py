@@ -16,24 +16,24 @@ from pathlib import Path
 import uvicorn
 from fastapi import Request, Response
 
-from hetertrain.core.messages import ReleaseState
-from hetertrain.core.reasons import Code, Coded
-from hetertrain.ota.field_error import NO_WINDOW, Window
-from hetertrain.ota.shadow import Paired
-from hetertrain.ota.standing import ReasonCode
 from hetertrain_cloud.console import mount_console
-from hetertrain_cloud.control import users
+from hetertrain_cloud.control.access import users
+from hetertrain_cloud.control.access.pki.authority import write_server
 from hetertrain_cloud.control.api.app import build_app
 from hetertrain_cloud.control.db.tables import Job, Release
-from hetertrain_cloud.control.pki.authority import write_server
 from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path
-from hetertrain_cloud.store.headline_record import NotedHeadline
 from hetertrain_cloud.store.history import HEADLINE_NOTE
+from hetertrain_cloud.store.records.headline_record import NotedHeadline
+from hetertrain_core.base.reasons import Code, Coded
+from hetertrain_core.protocol.messages import ReleaseState
+from hetertrain_core.releases.canary.production_error import NO_WINDOW, Window
+from hetertrain_core.releases.canary.shadow import Paired
+from hetertrain_core.releases.standing import ReasonCode
 from tests.support.builders import make_status, note_row, note_text, note_version
 from tests.support.cloud.centre import API, Centre
 from tests.support.cloud.control import PASSWORD_HASH, TASK, Bench, control_plane, enrol, say
 from tests.support.cloud.rollouts import ORIGIN, Cloud
-from tests.support.cloud.stored_question import store_result
+from tests.support.cloud.stored_query import store_result
 
 CARS = 7
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 import pytest
 from playwright.sync_api import expect
 
-from hetertrain.ota.sandbox import weaknesses
+from hetertrain._sandbox.sandbox import weaknesses
 from tests.browser.looking import Looker, go
 from tests.support.cloud.control import PASSWORD
 from tests.support.paths import ROOT

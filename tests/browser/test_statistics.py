@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
-from hetertrain.identity.security import load_or_make_key, make_request
+from hetertrain_core.identity.security import load_or_make_key, make_request
 from tests.browser.conftest import MARKUP
 from tests.browser.looking import Looker, go
 from tests.support.cloud.control import PASSWORD

@@ -9,11 +9,11 @@ from typing import Literal
 import pytest
 from playwright.sync_api import Page, expect
 
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import NOT_ELIGIBLE
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import NOT_ELIGIBLE
+from hetertrain_core.transport import mqtt
 from tests.browser.conftest import MARKUP
 from tests.browser.looking import ALL, PHONE, Looker, go, reads, until
 from tests.support.builders import make_state, unmet_rule

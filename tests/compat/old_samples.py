@@ -4,13 +4,13 @@ import sys
 from pathlib import Path
 
 import numpy as np
+from hetertrain.codec import indices, payload
 from hetertrain.codec.quantise import quantise
+from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.update import Checkpoint
 from hetertrain_cloud.checkpoints import write_model
 
 import hetertrain
-from hetertrain.codec import indices, payload
-from hetertrain.core.layout import ParameterLayout
 
 folder, rng, samples = Path(sys.argv[1]), np.random.default_rng(0), {}
 for bits in (8, 4, 2, 1):

@@ -103,12 +103,12 @@ def parameters(function: Any) -> Tree:
 
 
 def commands() -> Tree:
-    from hetertrain import cli
+    from hetertrain import _cli
 
     # Completion is the one command for which the parser gets the flags of all.
     with patch.object(argparse.ArgumentParser, "parse_args", lambda parser, _words: parser):
-        parser = cli._parse(["completion"], cli.installed_commands())
-    shown = {*cli.installed_commands(), "config", "completion", "--version"}
+        parser = _cli._parse(["completion"], _cli.installed_commands())
+    shown = {*_cli.installed_commands(), "config", "completion", "--version"}
     tree = arguments(parser)
     for name in shown - tree.keys():
         group, word = name.split()
@@ -133,7 +133,7 @@ def arguments(parser: argparse.ArgumentParser) -> Tree:
 
 
 def settings() -> Tree:
-    from hetertrain.cli import installed_commands
+    from hetertrain._cli import installed_commands
 
     tree: Tree = {}
     for name, command in installed_commands().items():

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
+from hetertrain_core.protocol import topics
+from hetertrain_core.transport import mqtt
 from tests.support.compat.old_fleet import NODES, TASK_FILE, OldFleet
 from tests.support.compat.releases import extract
 from tests.support.processes.production import CONFIGURATION, shipped_mosquitto

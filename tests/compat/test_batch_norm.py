@@ -8,9 +8,9 @@ import onnxruntime
 import pytest
 import torch
 
-from hetertrain.core.batch_norm.layers import FIXED
-from hetertrain.ota.released import find_release
-from hetertrain.ota.sandbox import weaknesses
+from hetertrain._inference.released import find_release
+from hetertrain._sandbox.sandbox import weaknesses
+from hetertrain_core.learning.batch_norm.layers import FIXED
 from tests.support.compat.old_nodes import TODAY, fleet, processes
 from tests.support.compat.releases import extract
 from tests.support.compat.stored import OLDEST_PEER

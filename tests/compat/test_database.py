@@ -10,10 +10,10 @@ import pytest
 from sqlalchemy import inspect
 from sqlalchemy.exc import DBAPIError
 
-from hetertrain.errors import FormatError, StoreError
 from hetertrain_cloud.aggregator.job_folder import prepare_histories
 from hetertrain_cloud.control.db.audit import verify
 from hetertrain_cloud.control.db.database import Database
+from hetertrain_core.base.errors import FormatError, StoreError
 from tests.support.cloud.control import PASSWORD, control_plane
 from tests.support.compat.old_fleet import query
 from tests.support.compat.stored import OLDEST, RELEASES, dump, execute, is_killed, unpacked

@@ -8,18 +8,18 @@ import msgpack
 import pytest
 
 import hetertrain
-from hetertrain.core.frames import unpack
-from hetertrain.ota.released import find_release
-from hetertrain.ota.sandbox import weaknesses
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.cell_status import expanded
-from hetertrain.wire.events import Outgoing
+from hetertrain._inference.released import find_release
+from hetertrain._sandbox.sandbox import weaknesses
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.cell_status import expanded
+from hetertrain_core.protocol.frames import unpack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.transport import mqtt
 from tests.support.compat.releases import extract
 from tests.support.processes.depot import DEPOT, WithDepot
 from tests.support.processes.over_the_air import create, fleet_of, write_data
 from tests.support.processes.production import STEPPED, Production, shipped_cell_mosquitto
-from tests.support.tasks.exports import EXPORTS
+from tests.support.tasks.exported.exports import EXPORTS
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]

@@ -12,18 +12,18 @@ import pytest
 import torch
 
 from hetertrain import Node
-from hetertrain.core.messages import Outcome, Update
-from hetertrain.core.node.worker import Worker
-from hetertrain.core.pacing.clocks import Clocks
-from hetertrain.core.policy import HOLD_SECONDS
-from hetertrain.task import build_model
-from hetertrain.transport import mqtt
-from hetertrain.transport.rate_limit import LimitedConnection
-from hetertrain.wire.events import Outgoing
+from hetertrain._task import build_model
 from hetertrain_cloud.control.api.users import GUESSES_MAX
+from hetertrain_core.aggregation.pacing.clocks import Clocks
+from hetertrain_core.learning.policy import HOLD_SECONDS
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import Outcome, Update
+from hetertrain_core.transport import mqtt
+from hetertrain_core.transport.rate_limit import LimitedConnection
 from hetertrain_lab.driving import DrivingTask
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import simulate
+from hetertrain_vehicle.worker.worker import Worker
 from tests.support.builders import make_state, merged, note_version, refusal
 from tests.support.cloud.control import JOB, PASSWORD, Bench, code
 from tests.support.servers.mosquitto import Mosquitto

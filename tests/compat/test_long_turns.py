@@ -9,8 +9,8 @@ from math import sqrt
 import numpy as np
 import pytest
 
-from hetertrain.core.frames import unpack_as
-from hetertrain_vehicle.saved_progress import FILE, SavedVector
+from hetertrain_core.protocol.frames import unpack_as
+from hetertrain_vehicle.driver.saved_progress import FILE, SavedVector
 from tests.support.compat.old_nodes import TODAY, processes, start_job
 from tests.support.compat.releases import extract
 from tests.support.compat.stored import OLDEST_PEER

@@ -5,14 +5,14 @@ import signal
 
 import pytest
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import FleetMoments
-from hetertrain.ota.sandbox import weaknesses
-from hetertrain.task import layout_of, load_task
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
+from hetertrain._sandbox.sandbox import weaknesses
+from hetertrain._task import layout_of, load_task
 from hetertrain_cloud.aggregator.replay import replay
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import FleetMoments
+from hetertrain_core.transport import mqtt
 from tests.support.builders import make_state
 from tests.support.compat.old_nodes import TODAY, fleet, processes
 from tests.support.compat.releases import extract

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from hetertrain.ota.sandbox import weaknesses
+from hetertrain._sandbox.sandbox import weaknesses
 from hetertrain_lab.sim.scenario import load_scenario
 from tests.support.compat.old_nodes import (
     TODAY,
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.broker, pytest.mark.slow]
 needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
 APPLICATION = """
 import pathlib, sys, time
-from hetertrain.ota.released import find_release
+from hetertrain._inference.released import find_release
 while True:
     model = find_release(pathlib.Path(sys.argv[1]))
     if model is not None:

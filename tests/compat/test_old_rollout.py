@@ -1,13 +1,13 @@
 """Agents of 0.9.0 follow today's orders, and a rollout that an earlier release stored finishes."""
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Assignment
-from hetertrain.ota.messages import Alternatives
-from hetertrain.ota.release_order import with_publishers
-from hetertrain.ota.released import find_release
-from hetertrain.ota.standing import ReasonCode
-from hetertrain_cloud.control.ota import verdicts
+from hetertrain._inference.released import find_release
+from hetertrain_cloud.control.releases import verdicts
+from hetertrain_cloud.control.releases.rollout.assigned_releases import with_publishers
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import Assignment
+from hetertrain_core.releases.messages import Alternatives
+from hetertrain_core.releases.standing import ReasonCode
 from tests.support.cloud.control import control_plane, say
 from tests.support.cloud.rollouts import Cloud
 from tests.support.compat.releases import extract
@@ -19,8 +19,8 @@ OLD_FLEET = """
 import sys
 from pathlib import Path
 sys.path.insert(0, sys.argv[1])  # The helpers of that release's own tests.
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import NodeState
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import NodeState
 from tests.support.cloud.control import control_plane
 from tests.support.cloud.rollouts import Cloud
 from tests.support.nodes.car import Car
@@ -57,7 +57,7 @@ OLD_CLOUD = """
 import sys
 from pathlib import Path
 sys.path.insert(0, sys.argv[1])
-from hetertrain.core.frames import unpack
+from hetertrain_core.protocol.frames import unpack
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from tests.support.cloud.control import control_plane
 
@@ -71,8 +71,8 @@ OLD_AGENT = """
 import sys
 from pathlib import Path
 sys.path.insert(0, sys.argv[1])
-from hetertrain.core.frames import unpack
-from hetertrain.ota.released import find_release
+from hetertrain_core.protocol.frames import unpack
+from hetertrain._inference.released import find_release
 from tests.support.nodes.car import Car
 
 for order in sys.argv[4:]:

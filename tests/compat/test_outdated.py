@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import Outcome, Verdict
-from hetertrain.link.cell import Cell
-from hetertrain.logging import get_logger
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.outdated import NOTICE, REPEAT_SECONDS
-from hetertrain.wire.server.downlink import Downlink
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.link.cell import Cell
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.link.outdated import NOTICE, REPEAT_SECONDS
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.messages import Outcome, Verdict
+from hetertrain_core.transport import mqtt
 from tests.support.builders import SilentLink
 from tests.support.compat.old_fleet import OldFleet, queued
 from tests.support.compat.old_nodes import fleet, processes

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from hetertrain.core.frames import PROTOCOL_VERSION, pack
-from hetertrain.core.tiers import TIERS
-from hetertrain.wire import topics
-from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.server.downlink import Downlink
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import PROTOCOL_VERSION, pack
 from tests.support.nodes.conversation import STATE
 
 

@@ -10,33 +10,33 @@ from itertools import count
 import numpy as np
 import pytest
 
-from hetertrain import codec
-from hetertrain.arrays import layout_of_arrays, load_initial
-from hetertrain.core.aggregation.gate import Gate
-from hetertrain.core.frames import unpack
-from hetertrain.core.gateway import Gateway
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.messages import Outcome, Verdict
-from hetertrain.errors import FormatError, StoreError
-from hetertrain.logging import silent_logger
-from hetertrain.storage.inbox import Inbox
-from hetertrain.storage.model_cache import ModelCache
-from hetertrain.storage.notes import seal
-from hetertrain.storage.outbox import Outbox
-from hetertrain.storage.store import Store
-from hetertrain.storage.vector_file import VectorFile
-from hetertrain.upgrade import old_codec, prepare_gateway, prepare_vehicle
-from hetertrain.upgrade.old_frames import Frame, recode
-from hetertrain.wire.events import FrameRefused
+from hetertrain._task.arrays import layout_of_arrays, load_initial
 from hetertrain_cloud.aggregator.job_folder import prepare_job
 from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.store.checkpoints import STRATEGY, CheckpointStore, read_model
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_edge.traffic import MonthTraffic
+from hetertrain_core import codec
+from hetertrain_core.aggregation.gate import Gate
+from hetertrain_core.base.errors import FormatError, StoreError
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.protocol.frames import unpack
+from hetertrain_core.protocol.link_events import FrameRefused
+from hetertrain_core.protocol.messages import Outcome, Verdict
+from hetertrain_core.storage.inbox import Inbox
+from hetertrain_core.storage.model_cache import ModelCache
+from hetertrain_core.storage.notes import seal
+from hetertrain_core.storage.outbox import Outbox
+from hetertrain_core.storage.store import Store
+from hetertrain_core.storage.upgrade import old_codec, prepare_gateway, prepare_vehicle
+from hetertrain_core.storage.upgrade.old_frames import Frame, recode
+from hetertrain_core.storage.vector_file import VectorFile
 from hetertrain_edge.updates.backlog import Backlog
 from hetertrain_edge.updates.forwarding import SavedResidual
+from hetertrain_edge.updates.gateway import Gateway
 from hetertrain_edge.updates.saved_config import SavedConfig
-from hetertrain_vehicle.saved_progress import SavedProgress
+from hetertrain_edge.updates.traffic import MonthTraffic
+from hetertrain_vehicle.driver.saved_progress import SavedProgress
 from tests.support.builders import make_aggregator
 from tests.support.compat.old_fleet import NODES, OldFleet, query, queued
 from tests.support.compat.releases import extract

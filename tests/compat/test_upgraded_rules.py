@@ -6,13 +6,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hetertrain.core.events import CutRecord
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import GATEWAY_ROLE, Invitation
-from hetertrain.core.recipe import RECIPE
-from hetertrain.logging import silent_logger
-from hetertrain.storage.inbox import Inbox
-from hetertrain.wire import topics
 from hetertrain_cloud.aggregator.assembly import Assembly
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.aggregator.initial_model import from_task
@@ -20,8 +13,15 @@ from hetertrain_cloud.aggregator.job_folder import prepare_job
 from hetertrain_cloud.aggregator.journal import read_record
 from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.evaluation.job import EvaluationSetup
-from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_cloud.store.history import LADDER
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.learning.recipe import RECIPE
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.events import CutRecord
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import GATEWAY_ROLE, Invitation
+from hetertrain_core.storage.inbox import Inbox
 from tests.support.builders import SilentLink, make_state, make_update
 from tests.support.compat.old_fleet import TASK
 from tests.support.compat.stored import OLDEST_PEER, RELEASES, unpacked

@@ -50,7 +50,7 @@ CONSOLE_HOST = "console.example.org"
 RELAY = """
 import json, sys, tomllib, urllib.parse
 from hetertrain.errors import ControlError
-from hetertrain.identity.control import ControlClient
+from hetertrain_core.identity.control import ControlClient
 login = tomllib.load(open("/data/.config/hetertrain/login.toml", "rb"))
 pem = open("/data/authority/authority.crt").read()
 client = ControlClient(sys.argv[1], authority_pem=pem, token=login["token"], timeout_seconds=5)
@@ -63,14 +63,14 @@ for line in sys.stdin:
 """
 FAVOURITES = """
 import itertools, sys
-from hetertrain.wire.cells import CellAddress, CellList, ranked
+from hetertrain_core.protocol.exchanges.shards import CellAddress, CellList, ranked
 cells = CellList(number=1, cells=tuple(CellAddress(name=n, host="h", port=1) for n in sys.argv[1:]))
 for cell in sys.argv[1:]:
     print(next(f"car-{n}" for n in itertools.count() if ranked(cells, f"car-{n}")[0].name == cell))
 """
 KEY_HOLDER = """
 import os, pathlib
-from hetertrain_cloud.key_holders import KeyHolders
+from hetertrain_cloud.key_holder.key_holders import KeyHolders
 file = pathlib.Path(os.environ["HETERTRAIN_CLOUD_KEY_HOLDERS_FILE"])
 print(KeyHolders(file, None).reach().port.identify())
 """

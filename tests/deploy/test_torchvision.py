@@ -6,11 +6,11 @@ import torch
 from tests.support.tasks.dry_runs import dry_run
 
 from hetertrain import Node, Task, metrics
-from hetertrain.export import GRAPH, WEIGHTS
-from hetertrain.export.check import open_session
-from hetertrain.export.verification import Verification
-from hetertrain.ota.task_process import judge_export
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain._export import GRAPH, WEIGHTS
+from hetertrain._export.check import open_session
+from hetertrain._export.verification import Verification
+from hetertrain._sandbox.task_process import judge_export
+from hetertrain_vehicle.trainer.trainer import Trainer
 
 detection = pytest.importorskip("torchvision.models.detection")
 layers = pytest.importorskip("torchvision.ops")

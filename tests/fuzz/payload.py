@@ -11,11 +11,11 @@ import tracemalloc
 
 import atheris
 
-with atheris.instrument_imports(include=["hetertrain.codec"]):
+with atheris.instrument_imports(include=["hetertrain_core.codec"]):
     import numpy as np
 
-    from hetertrain import codec
-    from hetertrain.errors import PayloadError
+    from hetertrain_core import codec
+    from hetertrain_core.base.errors import PayloadError
 
 SIZES = (0, 9, 40, 3000, 40_000)
 BYTES_PER_VALUE_MAX = 64

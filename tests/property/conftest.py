@@ -1,5 +1,5 @@
 """Property tests write their files to memory."""
 
-from tests.support.memory_files import tmp_path
+from tests.support.machine.memory_files import tmp_path
 
 __all__ = ["tmp_path"]

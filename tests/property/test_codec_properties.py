@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 from numpy.typing import NDArray
 
-from hetertrain import codec
-from hetertrain.errors import PayloadError
+from hetertrain_core import codec
+from hetertrain_core.base.errors import PayloadError
 
 MISJUDGED = 0.03
 """The share of a delta's energy by which the search for a step may be wrong."""

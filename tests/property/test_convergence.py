@@ -9,7 +9,7 @@ import torch
 from pydantic import BaseModel
 
 from hetertrain import Task
-from hetertrain_lab.bench.learning.stability_run import run_one
+from hetertrain_bench.learning.stability.run import run_one
 from hetertrain_lab.driving import shuffled_batches
 from hetertrain_lab.sim.scenario import parse_scenario
 

@@ -9,14 +9,19 @@ import shutil
 import pytest
 from pydantic import TypeAdapter
 
-from hetertrain.core import frames
-from hetertrain.core.messages import Assignment
-from hetertrain.ota import downloads
-from hetertrain_lab.sim import fuzz
-from hetertrain_lab.sim.hostile.story import ROLES, play_story
-from hetertrain_lab.sim.hostile.values import OWNERS_FILE, draw_cases, example, message_kinds
+from hetertrain_core.protocol import frames
+from hetertrain_core.protocol.messages import Assignment
+from hetertrain_core.releases.files import downloads
 from hetertrain_lab.sim.invariants import ViolationError
-from hetertrain_vehicle.ota import assignment, releases
+from hetertrain_lab.sim.stories import fuzz
+from hetertrain_lab.sim.stories.hostile.story import ROLES, play_story
+from hetertrain_lab.sim.stories.hostile.values import (
+    OWNERS_FILE,
+    draw_cases,
+    example,
+    message_kinds,
+)
+from hetertrain_vehicle.releases import assignment, releases
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.paths import ROOT
 

@@ -11,16 +11,16 @@ import time
 import numpy as np
 import pytest
 
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import JobOrder, Trained
-from hetertrain.core.model import Checkpoint, Model
-from hetertrain.logging import silent_logger
-from hetertrain.task import Node
-from hetertrain.transport import mqtt
-from hetertrain.transport.pipe import TrainerEnd, TrainerReady
-from hetertrain.wire import topics
-from hetertrain_vehicle.training.trainer_process import GivenTrainer
-from hetertrain_vehicle.training.trainer_supervisor import IDLE_SECONDS, TrainerSupervisor
+from hetertrain._task import Node
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.messages import JobOrder, Trained
+from hetertrain_core.protocol.model import Checkpoint, Model
+from hetertrain_core.transport import mqtt
+from hetertrain_core.transport.pipes.pipe import TrainerEnd, TrainerReady
+from hetertrain_vehicle.trainer.process.trainer_process import GivenTrainer
+from hetertrain_vehicle.trainer.process.trainer_supervisor import IDLE_SECONDS, TrainerSupervisor
 from tests.support.builders import LAYOUT, make_config
 from tests.support.nodes.vehicle import NONE, Wire, at_work
 from tests.support.nodes.virtual_agent import JOB, Data, Run, plan
@@ -94,7 +94,7 @@ class Threaded:
         self.folder = folder
 
     def start(self):
-        from hetertrain_vehicle.training.trainer_loop import serve
+        from hetertrain_vehicle.trainer.process.trainer_loop import serve
 
         ours, theirs = multiprocessing.Pipe()
         node = Node(id="car", data_directory=self.folder / "data")
@@ -103,7 +103,7 @@ class Threaded:
             with theirs:
                 serve(
                     theirs,
-                    "tests.unit.vehicle.training.test_trainer_life:Line",
+                    "tests.unit.vehicle.trainer.test_trainer_life:Line",
                     node,
                     folder=self.folder,
                 )

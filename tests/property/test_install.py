@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.ota.installation import Install, Offer
-from hetertrain.ota.messages import Release
-from hetertrain.ota.release import Manifest
-from hetertrain_vehicle.ota import model_slot
-from hetertrain_vehicle.ota.model_slot import ModelSlot
+from hetertrain_core.releases.messages import Release
+from hetertrain_core.releases.release import Manifest
+from hetertrain_vehicle.releases import model_slot
+from hetertrain_vehicle.releases.installation import Install, Offer
+from hetertrain_vehicle.releases.model_slot import ModelSlot
 from tests.support.nodes.releases import make_release, whole_number
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_SECONDS
@@ -87,7 +87,7 @@ KILLS = 50
 SCRIPT = f"""
 import os, random, signal, sys, time
 from pathlib import Path
-from hetertrain_vehicle.ota.model_slot import ModelSlot
+from hetertrain_vehicle.releases.model_slot import ModelSlot
 from tests.property.test_install import install
 from tests.support.nodes.releases import make_release, whole_number
 

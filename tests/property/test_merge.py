@@ -10,16 +10,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hetertrain import codec
-from hetertrain.core.aggregation.gate import Gate
-from hetertrain.core.aggregation.partial_gate import examine_partial
-from hetertrain.core.aggregation.relay import read_partial, sums_of
-from hetertrain.core.aggregation.update import Partial, cut
-from hetertrain.core.frames import pack, unpack_as
-from hetertrain.core.layout import WHOLE, Range
-from hetertrain.core.messages import PartialSums, Update
-from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, Statistics, WeightPolicy
-from hetertrain.errors import FrameError
+from hetertrain_core import codec
+from hetertrain_core.aggregation.gate import Gate
+from hetertrain_core.aggregation.partial_gate import examine_partial
+from hetertrain_core.aggregation.relay import read_partial, sums_of
+from hetertrain_core.aggregation.update import Partial, cut
+from hetertrain_core.base.errors import FrameError
+from hetertrain_core.learning.layout import WHOLE, Range
+from hetertrain_core.learning.policy import SYNC_PRESETS, WEIGHT_PRESETS, Statistics, WeightPolicy
+from hetertrain_core.protocol.frames import pack, unpack_as
+from hetertrain_core.protocol.messages import PartialSums, Update
 from tests.support.builders import SIZE, make_aggregator, make_checkpoint, make_update, seen
 
 WEIGHTS = WeightPolicy()

@@ -7,19 +7,19 @@ import random
 
 import pytest
 
-from hetertrain.core.frames import unpack
-from hetertrain.core.messages import Assignment, Begin, JobOrder
-from hetertrain.core.private import PrivateState
-from hetertrain.key_holder.interface import open_batch
-from hetertrain.live.table import SignalsHeard
-from hetertrain.privacy.evaluation import Evaluation
-from hetertrain.privacy.masking import make_report
-from hetertrain.privacy.reports import Report
-from hetertrain.privacy.statistics import Column
-from hetertrain.wire import topics
-from hetertrain.wire.questions import Question, ReplyTaken
-from hetertrain_cloud.privacy_options import STEPS, PrivacyOptions
-from hetertrain_vehicle.statistics.questions import Answered
+from hetertrain._data.live.table import SignalsHeard
+from hetertrain_cloud.key_holder.interface import open_batch
+from hetertrain_cloud.schemas.options.privacy_options import STEPS, PrivacyOptions
+from hetertrain_core.privacy.evaluation import Evaluation
+from hetertrain_core.privacy.masking import make_report
+from hetertrain_core.privacy.reports import Report
+from hetertrain_core.privacy.statistics import Column
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.queries import Question, ReplyTaken
+from hetertrain_core.protocol.frames import unpack
+from hetertrain_core.protocol.messages import Assignment, Begin, JobOrder
+from hetertrain_core.protocol.private import PrivateState
+from hetertrain_vehicle.queries.queries import Answered
 from tests.support.nodes.virtual_agent import (
     HOLDER,
     JOB,

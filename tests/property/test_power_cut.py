@@ -16,11 +16,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.model import Checkpoint
-from hetertrain.storage.inbox import Inbox
-from hetertrain.storage.store import FILE, Store
 from hetertrain_cloud.store.checkpoints import CheckpointStore
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.storage.inbox import Inbox
+from hetertrain_core.storage.store import FILE, Store
 
 SECTOR_BYTES = 512
 LOG_HEADER_BYTES = 32

@@ -7,14 +7,14 @@ import numpy as np
 import pytest
 
 from hetertrain import read_trips
-from hetertrain.core.rules.recording import RecordPlan
-from hetertrain.inference.windows import LiveWindows, WindowBuffer
-from hetertrain.live.can_decoder import CanDecoder
-from hetertrain.logging import silent_logger
-from hetertrain.logs import cache_files
-from hetertrain.logs.files import read_frames
-from hetertrain.signals.can import load_catalog
-from hetertrain.signals.declaration import SignalInput, Target
+from hetertrain._data.live.can_decoder import CanDecoder
+from hetertrain._data.logs import cache_files
+from hetertrain._data.logs.files import read_frames
+from hetertrain._data.signals.can import load_catalog
+from hetertrain._inference.windows import LiveWindows, WindowBuffer
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.protocol.rules.recording import RecordPlan
+from hetertrain_core.protocol.signals.declaration import SignalInput, Target
 from hetertrain_vehicle.recording.recorder import Recorder
 from hetertrain_vehicle.settings import VehicleSettings
 

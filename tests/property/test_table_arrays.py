@@ -11,9 +11,10 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from hetertrain import read_columns, read_table, skipped
-from hetertrain.csv_file import CsvFile, regular
-from hetertrain.errors import TableError
+from hetertrain import read_columns, read_table
+from hetertrain._data import skipped
+from hetertrain._data.csv_file import CsvFile, regular
+from hetertrain_core.base.errors import TableError
 
 STYLES = [
     lambda r, n: str(n),

@@ -17,21 +17,22 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from hetertrain.core.messages import ReleaseState
-from hetertrain.errors import CredentialError, HetertrainError
-from hetertrain.identity.enrolment import enrol, renew
-from hetertrain.identity.security import load_or_make_key, utc_now
-from hetertrain.ota.messages import Release
-from hetertrain.ota.packages import archive, check_release, digest_of, publish
-from hetertrain.ota.record import after_heartbeat
-from hetertrain.ota.release import Manifest
+from hetertrain_cloud.control.access.pki.authority import Authority
 from hetertrain_cloud.control.db import tables
-from hetertrain_cloud.control.ota import verdicts
-from hetertrain_cloud.control.pki.authority import Authority
+from hetertrain_cloud.control.releases import verdicts
 from hetertrain_cloud.control.upkeep.release_files import export_next
-from hetertrain_cloud.operator import login, publishing
+from hetertrain_cloud.operator.access import login
 from hetertrain_cloud.operator.commands import COMMANDS
-from hetertrain_cloud.operator.publishers import Keys
+from hetertrain_cloud.operator.releases import publishing
+from hetertrain_cloud.operator.releases.publishers import Keys
+from hetertrain_core.base.errors import CredentialError, HetertrainError
+from hetertrain_core.identity.enrolment import enrol, renew
+from hetertrain_core.identity.security import load_or_make_key, utc_now
+from hetertrain_core.protocol.messages import ReleaseState
+from hetertrain_core.releases.messages import Release
+from hetertrain_core.releases.packages.packages import archive, check_release, digest_of, publish
+from hetertrain_core.releases.record import after_heartbeat
+from hetertrain_core.releases.release import Manifest
 from tests.support.builders import note_version
 from tests.support.cloud.control import control_plane
 from tests.support.cloud.releases import client, create, weights_only

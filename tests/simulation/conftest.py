@@ -3,7 +3,7 @@
 import pytest
 
 from hetertrain_lab.sim.simulator import SimulatedFleet
-from tests.support.memory_files import tmp_path
+from tests.support.machine.memory_files import tmp_path
 
 __all__ = ["tmp_path"]
 

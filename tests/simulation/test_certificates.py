@@ -12,16 +12,16 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from hetertrain.errors import ControlError, TransportError
-from hetertrain.identity.broker_renewal import BrokerRenewer
-from hetertrain.identity.enrolment import LOOK_SECONDS, Renewer, write_enrolment
-from hetertrain.identity.issued import Enrolment
-from hetertrain.identity.security import Signer, Verifier, read_certificate
-from hetertrain.wire import topics
-from hetertrain.wire.signing import check_signature
+from hetertrain_cloud.control.access.pki.authority import Authority, write_server
 from hetertrain_cloud.control.broker.first_files import write_broker_files
-from hetertrain_cloud.control.pki.authority import Authority, write_server
 from hetertrain_cloud.control.upkeep.own_certificates import OwnCertificates
+from hetertrain_core.base.errors import ControlError, TransportError
+from hetertrain_core.identity.broker_renewal import BrokerRenewer
+from hetertrain_core.identity.enrolment import LOOK_SECONDS, Renewer, write_enrolment
+from hetertrain_core.identity.issued import Enrolment
+from hetertrain_core.identity.security import Signer, Verifier, read_certificate
+from hetertrain_core.identity.signing import check_signature
+from hetertrain_core.protocol import topics
 from tests.support.builders import make_state
 from tests.support.cloud.control import code
 from tests.support.cloud.depot import report_of

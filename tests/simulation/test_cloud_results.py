@@ -2,7 +2,7 @@
 
 import pytest
 
-from hetertrain.errors import SettingsError, TaskError
+from hetertrain_core.base.errors import SettingsError, TaskError
 from hetertrain_lab.sim.processes import evaluator
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import simulate

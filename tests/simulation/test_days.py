@@ -8,19 +8,19 @@ from pathlib import Path
 import pytest
 import torch
 
-from hetertrain.errors import SettingsError, TableError
+from hetertrain_bench.harness import Bench
+from hetertrain_bench.learning.month import benchmark, degradation, run, year
+from hetertrain_bench.learning.month.tasks import INPUTS, CityDrivingTask, WideDrivingTask
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS
-from hetertrain_lab.bench.harness import Bench
-from hetertrain_lab.bench.learning import decay, month, month_run, year
-from hetertrain_lab.bench.learning.month_tasks import INPUTS, CityDrivingTask, WideDrivingTask
+from hetertrain_core.base.errors import SettingsError, TableError
 from hetertrain_lab.driving import DrivingTask
 from hetertrain_lab.reports.simulation_report import result_rows
 from hetertrain_lab.sim import write_meter
+from hetertrain_lab.sim.learning.trainers import Lesson
 from hetertrain_lab.sim.network import VirtualLink
 from hetertrain_lab.sim.scenario import Learning, parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simulate
-from hetertrain_lab.sim.trainers import Lesson
-from hetertrain_vehicle.driver import VehicleDriver
+from hetertrain_vehicle.driver.driver import VehicleDriver
 
 pytestmark = pytest.mark.forks_tasks
 
@@ -147,15 +147,15 @@ def test_the_wide_model_has_404_kilobytes():
 
 
 def test_a_missing_day_is_never_good():
-    assert (month_run.worst([1, 2], 1), month_run.worst([1, 2], -1)) == (1, 2)
-    assert math.isnan(month_run.worst([1, math.nan], 1))
-    assert math.isnan(month_run.worst([], 1))
+    assert (run.worst([1, 2], 1), run.worst([1, 2], -1)) == (1, 2)
+    assert math.isnan(run.worst([1, math.nan], 1))
+    assert math.isnan(run.worst([], 1))
 
 
 def test_the_benchmark_refuses_a_wrong_table_before_it_runs(tmp_path):
     (tmp_path / "t.csv").write_text("a,b\n1,2\n")
     with pytest.raises(TableError, match="vehicle"):
-        month.run(Bench(directory=tmp_path, table=tmp_path / "t.csv"))
+        benchmark.run(Bench(directory=tmp_path, table=tmp_path / "t.csv"))
 
 
 @pytest.mark.slow
@@ -163,18 +163,18 @@ def test_the_benchmark_reports_its_figures_and_keeps_each_run(tmp_path, monkeypa
     rows = (f"{i % 4},{i},ICE,{i % 7}{',1' * len(INPUTS)}\n" for i in range(40))
     table = tmp_path / "t.csv"
     table.write_text(f"vehicle,trip,kind,fuel_ml,{','.join(INPUTS)}\n{''.join(rows)}")
-    for fleet in month.FLEETS:
-        monkeypatch.setitem(month.FLEETS, fleet, 2)
-        monkeypatch.setitem(month.QUICK_DAYS, fleet, 1)
+    for fleet in benchmark.FLEETS:
+        monkeypatch.setitem(benchmark.FLEETS, fleet, 2)
+        monkeypatch.setitem(benchmark.QUICK_DAYS, fleet, 1)
     cars = {"vehicles": [{"count": 2, "schedule": {"minutes_a_day": 0.2}}]}
-    monkeypatch.setattr(month, "run_one", partial(month_run.run_one, changes=cars))
-    monkeypatch.setattr(month, "QUICK_POOLED_STEPS", 20)
+    monkeypatch.setattr(benchmark, "run_one", partial(run.run_one, changes=cars))
+    monkeypatch.setattr(benchmark, "QUICK_POOLED_STEPS", 20)
     monkeypatch.setattr(year, "QUICK_POOLED_STEPS", 20)
     monkeypatch.setattr(year, "QUICK", {"cars": 4, "year_days": 6, "days": 6})
-    monkeypatch.setattr(month.race, "DEBIAN_DIRECTORY", tmp_path)
-    monkeypatch.setattr(decay, "QUICK_FLEETS", 1)
+    monkeypatch.setattr(benchmark.race, "DEBIAN_DIRECTORY", tmp_path)
+    monkeypatch.setattr(degradation, "QUICK_FLEETS", 1)
     monkeypatch.setattr(Bench, "run_all", lambda _, do, jobs: (do(*job) for job in jobs))
-    found = month.run(Bench(directory=tmp_path, is_quick=True, table=table))
+    found = benchmark.run(Bench(directory=tmp_path, is_quick=True, table=table))
     for row in (found["pilot"], found["city"], *found["other_tasks"]):
         assert all(math.isfinite(row[key]) for key in ("quality", "quality_pooled", "worst_late"))
     plain, evaluated = (row["megabytes_per_node_month"] for row in found["pilot_404kb"])

@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.core.messages import NodeState
-from hetertrain.core.pacing.period import TIMINGS, Period
-from hetertrain.core.policy import SyncPolicy
-from hetertrain.core.tiers import TIERS
-from hetertrain.logging import silent_logger
-from hetertrain.ota.downloads import Downloads
-from hetertrain.ota.file_server import FileServer
-from hetertrain.transport import demand
-from hetertrain.transport.demand import Fleet, demands
+from hetertrain._cli.broker_check import demand
+from hetertrain._cli.broker_check.demand import Fleet, demands
 from hetertrain_cloud.aggregator import service as aggregator
+from hetertrain_core.aggregation.pacing.period import TIMINGS, Period
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.learning.policy import SyncPolicy
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.protocol.messages import NodeState
+from hetertrain_core.releases.files.downloads import Downloads
+from hetertrain_core.releases.files.file_server import FileServer
 from hetertrain_edge.assembly import LOOK_SECONDS
 from hetertrain_edge.service import EdgeSettings
 from hetertrain_vehicle.settings import VehicleSettings

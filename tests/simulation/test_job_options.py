@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from hetertrain.errors import SettingsError
-from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_core.base.errors import SettingsError
 from hetertrain_lab.sim.private.fleet import SimulatedPrivateFleet
 from hetertrain_lab.sim.scenario import REFUSED_OPTIONS, parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, simulate

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hetertrain.core.reasons import Code
+from hetertrain_core.base.reasons import Code
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 from tests.support.simulation.trips import run

@@ -5,20 +5,20 @@ from dataclasses import replace
 import pytest
 from sqlalchemy import update
 
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import Assignment, JobOrder
-from hetertrain.identity.security import Signer, Verifier
-from hetertrain.link.held_orders import Numbered
-from hetertrain.logging import silent_logger
-from hetertrain.wire import topics
-from hetertrain.wire.cells import CellList
-from hetertrain.wire.reports import LogLines, LogRequest
-from hetertrain.wire.signing import signed
 from hetertrain_cloud.backup.resume import take_up
+from hetertrain_cloud.control.access.pki.authority import Authority, write_own
 from hetertrain_cloud.control.db.tables import Job, ListOfCells, Node, number_after
-from hetertrain_cloud.control.pki.authority import Authority, write_own
 from hetertrain_cloud.store.history import RESTORED_FILE
-from hetertrain_vehicle.ota.assignment import Choice
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.identity.security import Signer, Verifier
+from hetertrain_core.identity.signing import signed
+from hetertrain_core.link.held_orders import Numbered
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.reports import LogLines, LogRequest
+from hetertrain_core.protocol.exchanges.shards import CellList
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.messages import Assignment, JobOrder
+from hetertrain_vehicle.releases.assignment import Choice
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.virtual_agent import NODE, Data, Run
 from tests.support.simulation.years import Years

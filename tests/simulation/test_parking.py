@@ -9,11 +9,11 @@ import torch
 from torch import nn
 
 from hetertrain import Task
-from hetertrain.core.node.local_model import LocalModel
-from hetertrain.errors import SettingsError
+from hetertrain_core.base.errors import SettingsError
 from hetertrain_lab.sim import garage
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, simulate
+from hetertrain_vehicle.worker.local_model import LocalModel
 
 MODELS = weakref.WeakSet()
 

@@ -9,14 +9,14 @@ from collections import Counter
 
 import pytest
 
-from hetertrain.ota import release_order, rollout
-from hetertrain.ota.downloads import Downloads
-from hetertrain.ota.installation import Installation
-from hetertrain.ota.probation import Trial
-from hetertrain.ota.stage_tally import Stage
-from hetertrain_lab.sim.releases.story import simulate_releases
-from hetertrain_vehicle.ota.model_slot import ModelSlot
-from hetertrain_vehicle.ota.releases import Releases
+from hetertrain_cloud.control.releases.rollout import assigned_releases, rollout
+from hetertrain_cloud.control.releases.rollout.stage_tally import Stage
+from hetertrain_core.releases.canary.canary_period import Trial
+from hetertrain_core.releases.files.downloads import Downloads
+from hetertrain_lab.sim.stories.releases.story import simulate_releases
+from hetertrain_vehicle.releases.installation import Installation
+from hetertrain_vehicle.releases.model_slot import ModelSlot
+from hetertrain_vehicle.releases.releases import Releases
 
 # The function, its text before and after, the invariant that breaks, and a seed that shows it.
 BUGS = [
@@ -71,7 +71,7 @@ BUGS = [
     ),
     (rollout, "_wait", "is_stalled=", "is_stalled=False if True else ", "raises an alert", 4),
     (
-        release_order,
+        assigned_releases,
         "order_for",
         "_recall(order, rollout, labels, record)",
         "pass",

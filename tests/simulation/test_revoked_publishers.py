@@ -6,17 +6,23 @@ from dataclasses import replace
 import httpx2
 import pytest
 
-from hetertrain.cli import main
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import RELEASES_MAX, Assignment, WantedJob
-from hetertrain.logging import silent_logger
-from hetertrain.ota.packages import archive, digest_of, name_publishers, public_bytes, publish
-from hetertrain.ota.release_order import with_publishers
-from hetertrain.wire import topics
-from hetertrain_cloud.operator.publishers import Keys
-from hetertrain_vehicle.ota.assignment import Choice
-from hetertrain_vehicle.ota.stored_assignment import StoredAssignment
-from hetertrain_vehicle.ota.trust import ANNOUNCED
+from hetertrain._cli import main
+from hetertrain_cloud.control.releases.rollout.assigned_releases import with_publishers
+from hetertrain_cloud.operator.releases.publishers import Keys
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import RELEASES_MAX, Assignment, WantedJob
+from hetertrain_core.releases.packages.packages import (
+    archive,
+    digest_of,
+    name_publishers,
+    public_bytes,
+    publish,
+)
+from hetertrain_vehicle.releases.assignment import Choice
+from hetertrain_vehicle.releases.stored_assignment import StoredAssignment
+from hetertrain_vehicle.releases.trust import ANNOUNCED
 from tests.support.cloud.control import code, control_plane
 from tests.support.nodes.car import Car
 from tests.support.nodes.publishers import ANNA, FLEET, LIST, STRANGER

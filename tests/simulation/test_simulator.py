@@ -8,21 +8,21 @@ from dataclasses import replace
 
 import pytest
 
-from hetertrain.cli import main
-from hetertrain.core.aggregation.gate import Seen
-from hetertrain.core.aggregator import Aggregator
-from hetertrain.core.node.unsent_work import Progress
-from hetertrain.core.policy import SYNC_PRESETS
-from hetertrain.errors import SettingsError
-from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.server.downlink import Downlink
-from hetertrain_lab.sim import fuzz
+from hetertrain._cli import main
+from hetertrain_cloud.aggregator.merge.aggregator import Aggregator
+from hetertrain_core.aggregation.gate import Seen
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.learning.policy import SYNC_PRESETS
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.link.uplink.uplink import Uplink
 from hetertrain_lab.sim.fleet import Result
-from hetertrain_lab.sim.fuzz import fuzz_one, random_scenario
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.scenario import load_scenario, parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, simulate
-from hetertrain_vehicle.saved_progress import SavedProgress
+from hetertrain_lab.sim.stories import fuzz
+from hetertrain_lab.sim.stories.fuzz import fuzz_one, random_scenario
+from hetertrain_vehicle.driver.saved_progress import SavedProgress
+from hetertrain_vehicle.worker.unsent_work import Progress
 from tests.support.processes.commands import run_program
 
 FLEET = {
@@ -178,8 +178,8 @@ def test_progress_that_comes_back_after_a_crash_is_found(monkeypatch: pytest.Mon
 
     monkeypatch.setattr(SavedProgress, "load", careless)
     monkeypatch.setattr(SavedProgress, "_remove", lambda _: None)
-    monkeypatch.setattr("hetertrain_vehicle.saved_progress.SAVE_SECONDS", 1.0)
-    monkeypatch.setattr("hetertrain.storage.vector_file.SAVE_SECONDS", 1.0)
+    monkeypatch.setattr("hetertrain_vehicle.driver.saved_progress.SAVE_SECONDS", 1.0)
+    monkeypatch.setattr("hetertrain_core.storage.vector_file.SAVE_SECONDS", 1.0)
     troubles = {"crash_seconds": 1.0, "restart_seconds": (0.5, 1.0)}
     vehicles = [{"count": 2, "step_seconds": (0.05, 0.1)} | troubles]
     scenario = parse_scenario({"name": "test", "seconds": 60.0, "vehicles": vehicles})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from hetertrain.wire.server.downlink import Downlink
+from hetertrain_core.link.downlink.downlink import Downlink
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import simulate
 

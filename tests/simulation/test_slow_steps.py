@@ -2,7 +2,7 @@
 
 import pytest
 
-from hetertrain.storage.vector_file import VectorFile
+from hetertrain_core.storage.vector_file import VectorFile
 from hetertrain_lab.sim.deferred_file import DeferredFile
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simulate

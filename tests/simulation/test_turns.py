@@ -5,14 +5,14 @@ from functools import partial
 
 import pytest
 
-from hetertrain.core import algorithm
-from hetertrain.core.messages import Need
-from hetertrain.core.node.ballot import Ballot
-from hetertrain.core.recipe import RECIPE
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_core.learning import algorithm
+from hetertrain_core.learning.recipe import RECIPE
+from hetertrain_core.protocol.messages import Need
+from hetertrain_lab.sim.learning.trainers import SimulatedTrainer
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simulate
-from hetertrain_lab.sim.trainers import SimulatedTrainer
+from hetertrain_vehicle.worker.ballot import Ballot
 from tests.support.simulation.trips import run, trip
 
 SIZE = 50_000

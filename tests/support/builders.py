@@ -13,11 +13,24 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain import codec
-from hetertrain.core.aggregation.gate import Gate
-from hetertrain.core.aggregator import Aggregator
-from hetertrain.core.layout import WHOLE, Range, Vector
-from hetertrain.core.messages import (
+from hetertrain_cloud.aggregator.merge.aggregator import Aggregator
+from hetertrain_cloud.store.history import add_evaluation, add_result, add_row, open_store
+from hetertrain_cloud.store.records.evaluation_record import Record
+from hetertrain_core import codec
+from hetertrain_core.aggregation.gate import Gate
+from hetertrain_core.base.reasons import Code, Coded, reasons_in
+from hetertrain_core.evaluation.evaluation import summarise
+from hetertrain_core.learning.layout import WHOLE, Range, Vector
+from hetertrain_core.learning.policy import (
+    SYNC_PRESETS,
+    JobConfig,
+    Statistics,
+    SyncPolicy,
+    WeightPolicy,
+)
+from hetertrain_core.protocol.exchanges.reports import AggregatorStatus
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import (
     NO_UPDATE,
     FleetMoments,
     NodeState,
@@ -26,17 +39,10 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
-from hetertrain.core.model import Checkpoint, Model
-from hetertrain.core.node.worker import Worker
-from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, SyncPolicy, WeightPolicy
-from hetertrain.core.reasons import Code, Coded, reasons_in
-from hetertrain.core.results.evaluation import summarise
-from hetertrain.storage.store import FILE, Write, seal
-from hetertrain.storage.writer import Done, Job, Lane
-from hetertrain.wire.events import Outgoing
-from hetertrain.wire.reports import AggregatorStatus
-from hetertrain_cloud.store.evaluation_record import Record
-from hetertrain_cloud.store.history import add_evaluation, add_result, add_row, open_store
+from hetertrain_core.protocol.model import Checkpoint, Model
+from hetertrain_core.storage.store import FILE, Write, seal
+from hetertrain_core.storage.writer import Done, Job, Lane
+from hetertrain_vehicle.worker.worker import Worker
 
 LAYOUT = "test-layout"
 SIZE = 8

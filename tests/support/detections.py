@@ -3,9 +3,9 @@
 import numpy as np
 
 from hetertrain import metrics
-from hetertrain.core.results.evaluation import Result
-from hetertrain.core.results.metrics import check_metrics
-from hetertrain.wire.evaluation import checked
+from hetertrain_core.evaluation.evaluation import Result
+from hetertrain_core.evaluation.messages import checked
+from hetertrain_core.learning.metrics import check_metrics
 
 SCALES = {
     "plain": lambda x: 1 / (1 + np.exp(-x)),

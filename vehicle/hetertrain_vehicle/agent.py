@@ -18,75 +18,79 @@ from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from hetertrain.core.frames import carries
-from hetertrain.core.messages import Assignment, NodeState
-from hetertrain.core.node.class_share import ClassShare
-from hetertrain.core.node.local_model import LocalModel
-from hetertrain.core.node.worker import Worker
-from hetertrain.core.policy import SYNC_PRESETS
-from hetertrain.core.private import restate
-from hetertrain.core.reasons import Code, Coded, opted_out
-from hetertrain.core.rules.recording import AWAITED
-from hetertrain.core.tiers import TIERS
-from hetertrain.errors import SettingsError, TrainError
-from hetertrain.host import REAL_HOST, Host
-from hetertrain.link.held_orders import Numbered
-from hetertrain.live.sources import source_of
-from hetertrain.live.table import (
+from hetertrain._data.live.sources import source_of
+from hetertrain._data.live.table import (
     POSITION,
     SignalsHeard,
     SignalTable,
     coarse_position,
     poll_seconds,
 )
-from hetertrain.logging import get_logger, last_lines
-from hetertrain.ota.downloads import Downloads
-from hetertrain.ota.signed_states import StateSigner
-from hetertrain.service import Mailbox, Stop, node_claim, report_damage, resident_mib
-from hetertrain.storage.database import own_directory
-from hetertrain.storage.modes import close_state
-from hetertrain.storage.outbox import Outbox
-from hetertrain.storage.store import FILE, Store
-from hetertrain.storage.writer import Done
-from hetertrain.transport import mqtt
-from hetertrain.transport.endpoint import Endpoint, is_in_tpm
-from hetertrain.transport.shared_memory import new_memory
-from hetertrain.upgrade import prepare_vehicle
-from hetertrain.wire import topics
-from hetertrain.wire.inventory import InventoryRequest
-from hetertrain.wire.node.evaluation_client import EvaluationClient
-from hetertrain.wire.node.log_share import LogShare
-from hetertrain.wire.node.received import Cause
-from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.signing import Sign
-from hetertrain_vehicle.applicant import Applicant
-from hetertrain_vehicle.driver import VehicleDriver
-from hetertrain_vehicle.interface import Driver
-from hetertrain_vehicle.link import Linked, VehicleLink
-from hetertrain_vehicle.link_renewal import LinkRenewal
-from hetertrain_vehicle.listed_cells import ListedCells
-from hetertrain_vehicle.ota.assignment import Choice
-from hetertrain_vehicle.ota.own_inventory import OwnInventory
-from hetertrain_vehicle.ota.package_files import PackageFiles
-from hetertrain_vehicle.ota.package_gate import Admission, PackageGate
-from hetertrain_vehicle.ota.releases import Releases
-from hetertrain_vehicle.ota.stored_assignment import StoredAssignment
+from hetertrain_core.base.errors import SettingsError, TrainError
+from hetertrain_core.base.logging import get_logger, last_lines
+from hetertrain_core.base.reasons import Code, Coded, opted_out
+from hetertrain_core.identity.signing import Sign
+from hetertrain_core.learning.policy import SYNC_PRESETS
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.held_orders import Numbered
+from hetertrain_core.link.host import REAL_HOST, Host
+from hetertrain_core.link.service import Mailbox, Stop, node_claim, report_damage, resident_mib
+from hetertrain_core.link.uplink.evaluation_client import EvaluationClient
+from hetertrain_core.link.uplink.log_share import LogShare
+from hetertrain_core.link.uplink.received import Cause
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.inventory import InventoryRequest
+from hetertrain_core.protocol.frames import carries
+from hetertrain_core.protocol.messages import Assignment, NodeState
+from hetertrain_core.protocol.private import restate
+from hetertrain_core.protocol.rules.recording import AWAITED
+from hetertrain_core.releases.files.downloads import Downloads
+from hetertrain_core.releases.signed_states import StateSigner
+from hetertrain_core.storage.database import own_directory
+from hetertrain_core.storage.modes import close_state
+from hetertrain_core.storage.outbox import Outbox
+from hetertrain_core.storage.store import FILE, Store
+from hetertrain_core.storage.upgrade import prepare_vehicle
+from hetertrain_core.storage.writer import Done
+from hetertrain_core.transport import mqtt
+from hetertrain_core.transport.endpoint import Endpoint, is_in_tpm
+from hetertrain_core.transport.pipes.shared_memory import new_memory
+from hetertrain_vehicle.driver.driver import VehicleDriver
+from hetertrain_vehicle.driver.interface import Driver
+from hetertrain_vehicle.link.applicant import Applicant
+from hetertrain_vehicle.link.link import Linked, VehicleLink
+from hetertrain_vehicle.link.link_renewal import LinkRenewal
+from hetertrain_vehicle.link.listed_shards import ListedCells
+from hetertrain_vehicle.link.used_broker import UsedBroker
 from hetertrain_vehicle.own_entries import private_entries
 from hetertrain_vehicle.private.kind import note_privacy, works_privately
+from hetertrain_vehicle.queries.evaluations import Evaluations
+from hetertrain_vehicle.queries.queries import Answered, AnsweringProcess, Questions
 from hetertrain_vehicle.recording.orders import RecordOrders
+from hetertrain_vehicle.releases.assignment import Choice
+from hetertrain_vehicle.releases.own_inventory import OwnInventory
+from hetertrain_vehicle.releases.package_files import PackageFiles
+from hetertrain_vehicle.releases.package_gate import Admission, PackageGate
+from hetertrain_vehicle.releases.releases import Releases
+from hetertrain_vehicle.releases.stored_assignment import StoredAssignment
 from hetertrain_vehicle.rules.allowance import Transfers
 from hetertrain_vehicle.rules.budgets import Ledger
 from hetertrain_vehicle.rules.network_type import LinkType
 from hetertrain_vehicle.rules.permission import Circumstances, Permission, Permissions
 from hetertrain_vehicle.running_settings import publish_settings
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.statistics.evaluations import Evaluations
-from hetertrain_vehicle.statistics.questions import Answered, AnsweringProcess, Questions
-from hetertrain_vehicle.training.trainer_supervisor import Said, TrainerSource, TrainerSupervisor
-from hetertrain_vehicle.used_broker import UsedBroker
+from hetertrain_vehicle.trainer.process.trainer_supervisor import (
+    Said,
+    TrainerSource,
+    TrainerSupervisor,
+)
+from hetertrain_vehicle.worker.class_share import ClassShare
+from hetertrain_vehicle.worker.local_model import LocalModel
+from hetertrain_vehicle.worker.worker import Worker
 
 if TYPE_CHECKING:
-    from hetertrain.identity.broker_search import BrokerSearch
+    from hetertrain_core.identity.broker_search import BrokerSearch
 
 LAST_REPORT_SECONDS = 2.0
 """How long an agent that is to end waits for what its trainer still reports."""
@@ -266,7 +270,7 @@ class Agent:
         sign = self._settings.signer()
         if sign is None or not is_in_tpm(self._settings.tls_key_file):
             return sign
-        from hetertrain.identity.background_signer import BackgroundSigner
+        from hetertrain_vehicle.link.background_signer import BackgroundSigner
 
         return BackgroundSigner(sign, self._log).sign
 

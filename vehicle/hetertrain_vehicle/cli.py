@@ -13,20 +13,20 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from hetertrain.cli import Command, enrol_command
-from hetertrain.cli.table import build_table, print_json, stdout_console
-from hetertrain.config import Settings, flag_name, flags_of, forget_secrets
-from hetertrain.doctor.run import Check, doctor_command
-from hetertrain.errors import LayoutError, SettingsError, TrainError, install_advice
-from hetertrain.storage.outputs import check_file
-from hetertrain.text import epsilon_text, first_of, many
-from hetertrain_vehicle.predict_command import PREDICT
-from hetertrain_vehicle.reset_command import add_reset_arguments, run_reset
+from hetertrain._cli import Command, enrol_command
+from hetertrain._cli.doctor.run import Check, doctor_command
+from hetertrain._cli.table import build_table, print_json, stdout_console
+from hetertrain_core.base.config import Settings, flag_name, flags_of, forget_secrets
+from hetertrain_core.base.errors import LayoutError, SettingsError, TrainError, install_advice
+from hetertrain_core.base.text import epsilon_text, first_of, many
+from hetertrain_core.storage.outputs import check_file
+from hetertrain_vehicle.commands.predict_command import PREDICT
+from hetertrain_vehicle.commands.reset_command import add_reset_arguments, run_reset
 
 if TYPE_CHECKING:
     from hetertrain_vehicle.agent import Agent
     from hetertrain_vehicle.settings import VehicleSettings
-    from hetertrain_vehicle.training.trainer_supervisor import TrainerSource
+    from hetertrain_vehicle.trainer.process.trainer_supervisor import TrainerSource
 
 NEEDS = ()
 """A training loop of the user's own needs no torch."""
@@ -47,7 +47,7 @@ def add_vehicle_arguments(parser: argparse.ArgumentParser) -> None:
 def run_vehicle(arguments: argparse.Namespace) -> int:
     """Be a vehicle's agent; it starts the trainer, or was started by it."""
     from hetertrain_vehicle.agent import Agent
-    from hetertrain_vehicle.training.trainer_process import GivenTrainer
+    from hetertrain_vehicle.trainer.process.trainer_process import GivenTrainer
 
     settings = arguments.settings
     settings.check_system()
@@ -90,7 +90,7 @@ class _Stopping:
 
     def adopt(self, agent: Agent) -> None:
         """Make an agent the present one, before it runs."""
-        from hetertrain.logging import withhold_lines
+        from hetertrain_core.base.logging import withhold_lines
 
         self.agent = agent
         withhold_lines(is_private=agent.is_private)
@@ -118,10 +118,10 @@ def _work_on_own_job(settings: VehicleSettings) -> int:
 
 def _work_as_assigned(settings: VehicleSettings) -> int:
     """Work on the jobs that the control plane names, one after the other."""
-    from hetertrain.logging import get_logger
-    from hetertrain.upgrade.formats import check_folder
+    from hetertrain_core.base.logging import get_logger
+    from hetertrain_core.storage.upgrade.formats import check_folder
     from hetertrain_vehicle.agent import Agent
-    from hetertrain_vehicle.ota.assignment import Choice
+    from hetertrain_vehicle.releases.assignment import Choice
 
     check_folder(settings.directory)  # The choice tidies the folder before an agent looks at it.
     choice = Choice(settings, get_logger(node=settings.node))
@@ -143,7 +143,7 @@ def _work_as_assigned(settings: VehicleSettings) -> int:
 def _trainers(settings: VehicleSettings, code: Path | None = None) -> TrainerSource:
     import multiprocessing
 
-    from hetertrain_vehicle.training.trainer_process import TrainerProcess
+    from hetertrain_vehicle.trainer.process.trainer_process import TrainerProcess
 
     if settings.task and importlib.util.find_spec("torch") is None:
         without_cuda = "without a GPU, script/install-vehicle takes a much smaller build"
@@ -183,9 +183,9 @@ def add_inspect_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_inspect(arguments: argparse.Namespace) -> int:
     """Show what would leave the vehicle; send nothing."""
-    from hetertrain_vehicle.ota.assignment import Choice
     from hetertrain_vehicle.private.kind import works_privately
-    from hetertrain_vehicle.statistics import disclosure
+    from hetertrain_vehicle.queries import disclosure
+    from hetertrain_vehicle.releases.assignment import Choice
 
     _use_running_settings(arguments)
     if arguments.recordings:
@@ -201,7 +201,7 @@ def run_inspect(arguments: argparse.Namespace) -> int:
     _show_skipped(arguments, settings)
     if works_privately(settings, choice):
         return _inspect_private(arguments, settings, privacy, statistics)
-    from hetertrain_vehicle import inspection
+    from hetertrain_vehicle.commands import inspection
 
     if arguments.steps < 1 or arguments.values < 0:
         raise SettingsError("--steps must be 1 or more, and --values 0 or more")
@@ -247,27 +247,27 @@ def _use_running_settings(arguments: argparse.Namespace) -> None:
 
 
 def _skipped(settings: VehicleSettings) -> dict[str, Any]:
-    from hetertrain_vehicle.training.data_reading import last_skipped
+    from hetertrain_vehicle.trainer.data.data_reading import last_skipped
 
     return {"skipped": [asdict(each) for each in last_skipped(settings)]}
 
 
 def _show_skipped(arguments: argparse.Namespace, settings: VehicleSettings) -> None:
-    from hetertrain.skipped import summary
-    from hetertrain_vehicle.training.data_reading import last_skipped
+    from hetertrain._data.skipped import summary
+    from hetertrain_vehicle.trainer.data.data_reading import last_skipped
 
     if not arguments.json and (lines := summary(last_skipped(settings), shown=20)):
         sys.stdout.write("\n  ".join(["Skipped by the last trainer (not sent):", *lines]) + "\n")
 
 
 def _recordings(arguments: argparse.Namespace) -> dict[str, Any]:
-    from hetertrain_vehicle.recording.commands import describe
+    from hetertrain_vehicle.commands.recording_commands import describe
 
     return {"recordings": describe(arguments.settings) | {"is_of_agent": arguments.is_of_agent}}
 
 
 def _show_recordings(arguments: argparse.Namespace) -> None:
-    from hetertrain_vehicle.recording.commands import rows_of
+    from hetertrain_vehicle.commands.recording_commands import rows_of
 
     _print("Recordings (never sent)", rows_of(_recordings(arguments)["recordings"]))
 
@@ -283,7 +283,7 @@ def _inspect_recordings(arguments: argparse.Namespace) -> int:
 
 
 def _run_erase(arguments: argparse.Namespace) -> int:
-    from hetertrain_vehicle.recording.commands import erase
+    from hetertrain_vehicle.commands.recording_commands import erase
 
     return erase(arguments)
 
@@ -308,7 +308,7 @@ def _inspect_statistics(
 
 
 def _show_statistics(statistics: dict[str, Any]) -> None:
-    from hetertrain_vehicle.statistics.disclosure import rows_of
+    from hetertrain_vehicle.queries.disclosure import rows_of
 
     _print("Fleet statistics", rows_of(statistics))
 
@@ -358,8 +358,8 @@ def _show_privacy(privacy: dict[str, Any]) -> None:
 
 def _show(report: dict[str, Any]) -> None:
     """Print what ``describe`` returned, for people."""
-    from hetertrain.core.messages import News
-    from hetertrain.wire.node.uplink import HEARTBEAT_SECONDS
+    from hetertrain_core.link.uplink.uplink import HEARTBEAT_SECONDS
+    from hetertrain_core.protocol.messages import News
 
     update, payload, stays = report["update"], report["payload"], report["stays"]
     integers = update["integers"]
@@ -460,7 +460,7 @@ def _settings() -> type[Settings]:
 
 
 def _checks(settings: Any) -> Sequence[Check]:
-    from hetertrain_vehicle.checks import vehicle_checks
+    from hetertrain_vehicle.commands.checks import vehicle_checks
 
     return vehicle_checks(settings)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from hetertrain.ota.released import FOLDER as RELEASES
+from hetertrain._inference.released import FOLDER as RELEASES
 from hetertrain_vehicle.settings import VehicleSettings
 
 OWN_STEMS = frozenset(

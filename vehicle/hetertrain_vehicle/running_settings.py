@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from hetertrain.live.settings import PUBLISHED, publish, published
-from hetertrain.logging import Logger
-from hetertrain.ota.released import FOLDER
-from hetertrain.service import BrokerSettings
-from hetertrain.storage.modes import make_open_folder
+from hetertrain._data.live.settings import PUBLISHED, publish, published
+from hetertrain._inference.released import FOLDER
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.link.service import BrokerSettings
+from hetertrain_core.storage.modes import make_open_folder
 from hetertrain_vehicle.settings import VehicleSettings
 
 FILE = "running.json"

@@ -9,22 +9,22 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Self
 
 from pydantic import AfterValidator, Field, PrivateAttr, model_validator
 
-from hetertrain.config import warn
-from hetertrain.core.messages import Need, NodeState, WantedJob
-from hetertrain.core.reasons import opted_out
-from hetertrain.core.rules.eligibility import check_rules
-from hetertrain.errors import SettingsError
-from hetertrain.live.settings import SignalSettings
-from hetertrain.ota.sandbox import Sandbox
-from hetertrain.privacy.accounting import DELTA, DELTA_MAX, DELTA_MIN
-from hetertrain.service import BrokerSettings, first_state
-from hetertrain.storage.earlier_names import earlier_names
-from hetertrain.systems import require_linux
-from hetertrain.text import suggestion
-from hetertrain.transport.endpoint import is_in_tpm
-from hetertrain.transport.mqtt import Endpoint
-from hetertrain.wire import topics
-from hetertrain.wire.cells import CellAddress, gateway_name
+from hetertrain._data.live.settings import SignalSettings
+from hetertrain._sandbox.sandbox import Sandbox
+from hetertrain_core.base.config import warn
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.base.reasons import opted_out
+from hetertrain_core.base.systems import require_linux
+from hetertrain_core.base.text import suggestion
+from hetertrain_core.link.service import BrokerSettings, first_state
+from hetertrain_core.privacy.accounting import DELTA, DELTA_MAX, DELTA_MIN
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.shards import CellAddress, gateway_name
+from hetertrain_core.protocol.messages import Need, NodeState, WantedJob
+from hetertrain_core.protocol.rules.eligibility import check_rules
+from hetertrain_core.storage.earlier_names import earlier_names
+from hetertrain_core.transport.endpoint import is_in_tpm
+from hetertrain_core.transport.mqtt import Endpoint
 from hetertrain_vehicle.rules.allowance import RESERVE_SHARE
 from hetertrain_vehicle.rules.budgets import ANY, LINK_TYPES, Limits
 
@@ -378,7 +378,7 @@ class VehicleSettings(SignalSettings, BrokerSettings):
 
     def privacy_budget(self, *, is_read_only: bool = False) -> PrivacyBudget:
         """Return the owner's privacy budget. An agent loads its code only when it needs it."""
-        from hetertrain.storage.ledger import LedgerFolder
+        from hetertrain_core.storage.ledger import LedgerFolder
         from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
 
         has_budget = (self.max_epsilon, self.max_epsilon_per_year) != (None, None)

@@ -12,21 +12,21 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.aggregation.bound import Start
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.pacing.turns import Turns
-from hetertrain.core.recipe import RECIPE, Recipe
-from hetertrain.core.tiers import TIERS, Tier
-from hetertrain.link.upstream import Link
-from hetertrain.logging import Logger
-from hetertrain.storage.spill import Spill
-from hetertrain.wire import topics
-from hetertrain.wire.node.uplink import HEARTBEAT_SECONDS
-from hetertrain.wire.server.downlink import Downlink
-from hetertrain.wire.signing import Check, Sign
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.evaluation.job import EvaluationSetup
+from hetertrain_core.aggregation.bound import Start
+from hetertrain_core.aggregation.pacing.turns import Turns
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.identity.signing import Check, Sign
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.learning.recipe import RECIPE, Recipe
+from hetertrain_core.learning.tiers import TIERS, Tier
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.link.uplink.uplink import HEARTBEAT_SECONDS
+from hetertrain_core.link.upstream import Link
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.storage.spill import Spill
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,9 +10,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from hetertrain.core.model import Checkpoint
-from hetertrain.errors import SettingsError, StoreError
-from hetertrain.storage.store import Store
 from hetertrain_cloud.evaluation.files import ModelFiles
 from hetertrain_cloud.store.checkpoints import (
     BEST,
@@ -22,9 +19,12 @@ from hetertrain_cloud.store.checkpoints import (
     read_fitting,
     read_model,
 )
-from hetertrain_cloud.store.code_record import Code, CodeRecord, code_records, note_codes
-from hetertrain_cloud.store.comparison_record import COMPARISON_NOTE
 from hetertrain_cloud.store.history import HEADLINE_NOTE, ROUNDS_NOTE, JobHistory
+from hetertrain_cloud.store.records.code_record import Code, CodeRecord, code_records, note_codes
+from hetertrain_cloud.store.records.comparison_record import COMPARISON_NOTE
+from hetertrain_core.base.errors import SettingsError, StoreError
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.storage.store import Store
 
 
 class CodeChange:

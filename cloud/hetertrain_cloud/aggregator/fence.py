@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from hetertrain.link.upstream import Link
-from hetertrain.storage.store import Store
+from hetertrain_core.link.upstream import Link
+from hetertrain_core.storage.store import Store
 
 Newest = Callable[[], tuple[str, int]]
 """Returns run and number of the newest version that may be broadcast; any thread may call it."""

@@ -8,12 +8,12 @@ import secrets
 import time
 from pathlib import Path
 
-from hetertrain.errors import FrameError, TransportError
-from hetertrain.logging import get_logger
-from hetertrain.ota.file_server import FileServer
-from hetertrain.service import ConnectionSettings, Mailbox, Stop
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
+from hetertrain_core.base.errors import FrameError, TransportError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.link.service import ConnectionSettings, Mailbox, Stop
+from hetertrain_core.protocol import topics
+from hetertrain_core.releases.files.file_server import FileServer
+from hetertrain_core.transport import mqtt
 
 LOOK_SECONDS = 60.0
 

@@ -10,20 +10,20 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from hetertrain.arrays import HEADLINE_KEY, load_initial
-from hetertrain.core.aggregation.bound import Start
-from hetertrain.core.description import Fingerprint
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.results.evaluation import Direction
-from hetertrain.errors import TaskError
-from hetertrain.ota.built_model import TORCH_KEY, recorded_start, start_warm
-from hetertrain.task import FROZEN_KEY, frozen_of
-from hetertrain.task.names import CONVERTS_KEY, NAMES_KEY, names_metadata
-from hetertrain.task.pretrained import start_of
-from hetertrain.task.private import recorded_in, with_frozen
+from hetertrain._sandbox.built_model import TORCH_KEY, recorded_start, start_warm
+from hetertrain._task import FROZEN_KEY, frozen_of
+from hetertrain._task.arrays import HEADLINE_KEY, load_initial
+from hetertrain._task.names import CONVERTS_KEY, NAMES_KEY, names_metadata
+from hetertrain._task.pretrained import start_of
+from hetertrain._task.private import recorded_in, with_frozen
 from hetertrain_cloud.evaluation.evaluator import Evaluated, Evaluator
 from hetertrain_cloud.store.checkpoints import metadata_of
+from hetertrain_core.aggregation.bound import Start
+from hetertrain_core.base.errors import TaskError
+from hetertrain_core.evaluation.evaluation import Direction
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.protocol.description import Fingerprint
+from hetertrain_core.protocol.model import Checkpoint
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ def from_task(
     """
     import torch
 
-    from hetertrain.task import (
+    from hetertrain._task import (
         MODEL_SEED,
         build_model,
         check_tensors,

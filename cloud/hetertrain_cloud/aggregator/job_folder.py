@@ -1,4 +1,4 @@
-"""Prepares a job's folder for this release: joins ``hetertrain.upgrade`` to the job's stores."""
+"""Prepares a job's folder for this release: joins ``storage.upgrade`` to the job's stores."""
 
 from __future__ import annotations
 
@@ -8,15 +8,8 @@ from pathlib import Path
 
 from safetensors import SafetensorError
 
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.errors import StoreError
-from hetertrain.logging import get_logger
-from hetertrain.storage.database import own_directory, store_errors
-from hetertrain.storage.files import sync, write_whole
-from hetertrain.upgrade import formats
-from hetertrain.upgrade.jobs import convert_history, repeat_journal
-from hetertrain.upgrade.old_stores import ORIGINALS, retire
 from hetertrain_cloud.aggregator.run_id import later_run_id
+from hetertrain_cloud.aggregator.upgrade.jobs import convert_history, repeat_journal
 from hetertrain_cloud.store.checkpoints import (
     OLDER,
     CheckpointStore,
@@ -25,6 +18,13 @@ from hetertrain_cloud.store.checkpoints import (
     write_model,
 )
 from hetertrain_cloud.store.history import LADDER
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.storage.database import own_directory, store_errors
+from hetertrain_core.storage.files import sync, write_whole
+from hetertrain_core.storage.upgrade import formats
+from hetertrain_core.storage.upgrade.old_stores import ORIGINALS, retire
 
 
 def prepare_histories(jobs_directory: Path) -> None:

@@ -11,28 +11,28 @@ import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict
 
-from hetertrain.core.aggregation.bound import Start, first_statistics
-from hetertrain.core.aggregation.gate import Gate
-from hetertrain.core.aggregation.moment_pool import MomentPool
-from hetertrain.core.aggregation.momentum import blocks_of
-from hetertrain.core.aggregation.new_version import NewVersion
-from hetertrain.core.aggregation.statistics import FleetStatistics
-from hetertrain.core.aggregator import Aggregator
-from hetertrain.core.batch_norm.layers import layers_of
-from hetertrain.core.batch_norm.watch import Watch
-from hetertrain.core.events import Attendance, ConfigRecord, CutRecord, Record, SkipRecord
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.messages import Content
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.moments import plan_summary
-from hetertrain.core.policy import Statistics, SyncPolicy, WeightPolicy
-from hetertrain.core.recipe import RECIPE, Recipe
-from hetertrain.core.strategies import FEDAVG, StrategyConfig
-from hetertrain.errors import FrameError
-from hetertrain.storage.notes import seal, unseal
-from hetertrain.upgrade.old_recipes import RECIPES, recipe_of_unnamed
+from hetertrain_cloud.aggregator.merge.aggregator import Aggregator
+from hetertrain_cloud.aggregator.merge.moment_pool import MomentPool
+from hetertrain_cloud.aggregator.upgrade.old_recipes import RECIPES, recipe_of_unnamed
+from hetertrain_cloud.decisions.batch_norm_watch import Watch
 from hetertrain_cloud.store.checkpoints import Stored
+from hetertrain_cloud.store.new_version import NewVersion
+from hetertrain_core.aggregation.bound import Start, first_statistics
+from hetertrain_core.aggregation.gate import Gate
+from hetertrain_core.aggregation.momentum import blocks_of
+from hetertrain_core.aggregation.statistics import FleetStatistics
+from hetertrain_core.base.errors import FrameError
+from hetertrain_core.learning.batch_norm.layers import layers_of
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.learning.moments import plan_summary
+from hetertrain_core.learning.policy import Statistics, SyncPolicy, WeightPolicy
+from hetertrain_core.learning.recipe import RECIPE, Recipe
+from hetertrain_core.learning.strategies import FEDAVG, StrategyConfig
+from hetertrain_core.protocol.events import Attendance, ConfigRecord, CutRecord, Record, SkipRecord
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import Content
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.storage.notes import seal, unseal
 
 _CUT = b"cut "
 """How the mark of a cut begins. One seal follows, with the synchronisation that it ended, if any, a

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 
-from hetertrain.storage.store import Store
+from hetertrain_core.storage.store import Store
 
 KEPT_OFF_NOTE = "kept_off"
 """It holds the names of those options, as a JSON list."""

@@ -6,10 +6,10 @@ same effect in both.
 
 from __future__ import annotations
 
-from hetertrain.core.aggregator import Aggregator
-from hetertrain.core.batch_norm.watch import Fit, Mode, Status
-from hetertrain.core.events import ConfigRecord
-from hetertrain.core.policy import WeightPolicy
+from hetertrain_cloud.aggregator.merge.aggregator import Aggregator
+from hetertrain_cloud.decisions.batch_norm_watch import Fit, Mode, Status
+from hetertrain_core.learning.policy import WeightPolicy
+from hetertrain_core.protocol.events import ConfigRecord
 
 
 def apply_options(

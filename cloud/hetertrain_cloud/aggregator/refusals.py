@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from math import isfinite
 from typing import Any
 
-from hetertrain.core.messages import Bundle, Outcome, PartialSums, Reason, Verdict
-from hetertrain.link.cell import Refusal
-from hetertrain.storage.store import Store
-from hetertrain.wire.events import FrameRefused
 from hetertrain_cloud.store.history import DISCARDED_NOTE, add_row
+from hetertrain_core.link.cell import Refusal
+from hetertrain_core.protocol.link_events import FrameRefused
+from hetertrain_core.protocol.messages import Bundle, Outcome, PartialSums, Reason, Verdict
+from hetertrain_core.storage.store import Store
 
 ROWS_MAX = 10_000
 FLUSH_SECONDS = 1.0

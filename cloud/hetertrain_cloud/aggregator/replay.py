@@ -14,16 +14,16 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from hetertrain.core.aggregation.new_version import NewVersion
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.errors import FrameError, StoreError
-from hetertrain.storage.database import read_database, store_errors
-from hetertrain.storage.inbox import records_since
-from hetertrain.storage.store import FILE
-from hetertrain.upgrade.formats import OLD_INBOX, check_folder
 from hetertrain_cloud.aggregator.journal import repeat, restored
 from hetertrain_cloud.store.checkpoints import CheckpointStore, Stored
 from hetertrain_cloud.store.history import LADDER, select
+from hetertrain_cloud.store.new_version import NewVersion
+from hetertrain_core.base.errors import FrameError, StoreError
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.storage.database import read_database, store_errors
+from hetertrain_core.storage.inbox import records_since
+from hetertrain_core.storage.store import FILE
+from hetertrain_core.storage.upgrade.formats import OLD_INBOX, check_folder
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-from hetertrain.core.code_mark import MARK_PATTERN, code_mark
+from hetertrain_core.protocol.code_mark import MARK_PATTERN, code_mark
 
 _NAME = re.compile(f"[0-9a-f]{{12}}({MARK_PATTERN})?")
 _SECONDS_DIGITS = 8

@@ -16,23 +16,6 @@ from typing import TYPE_CHECKING, ClassVar, Self
 
 from pydantic import Field
 
-from hetertrain.core.frames import pack
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.model import Checkpoint
-from hetertrain.errors import SettingsError, StoreError
-from hetertrain.link.upstream import Link
-from hetertrain.logging import get_logger
-from hetertrain.service import BrokerSettings, Mailbox, Stop
-from hetertrain.storage.database import own_directory, store_errors
-from hetertrain.storage.files import takes_writes
-from hetertrain.storage.modes import close_folder
-from hetertrain.storage.spill import Spill
-from hetertrain.storage.writer import Done, WriterThreads
-from hetertrain.transport import mqtt
-from hetertrain.transport.single_instance import SingleInstance
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
-from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.aggregator.assembly import Assembly
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.aggregator.fence import Fence
@@ -41,10 +24,27 @@ from hetertrain_cloud.aggregator.job_folder import prepare_job
 from hetertrain_cloud.aggregator.run_id import run_id_at
 from hetertrain_cloud.evaluation.evaluator import Evaluated
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
-from hetertrain_cloud.options import JobOptions, TaskReference
-from hetertrain_cloud.privacy_options import DEFAULTS
+from hetertrain_cloud.schemas.options.job_options import JobOptions, TaskReference
+from hetertrain_cloud.schemas.options.privacy_options import DEFAULTS
 from hetertrain_cloud.store.checkpoints import FINAL_DUE_FILE, CheckpointStore
 from hetertrain_cloud.store.exclusions_file import ExclusionsReader
+from hetertrain_core.base.errors import SettingsError, StoreError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.link.service import BrokerSettings, Mailbox, Stop
+from hetertrain_core.link.upstream import Link
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.storage.database import own_directory, store_errors
+from hetertrain_core.storage.files import takes_writes
+from hetertrain_core.storage.modes import close_folder
+from hetertrain_core.storage.spill import Spill
+from hetertrain_core.storage.writer import Done, WriterThreads
+from hetertrain_core.transport import mqtt
+from hetertrain_core.transport.single_instance import SingleInstance
 
 if TYPE_CHECKING:
     from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
@@ -253,7 +253,7 @@ class AggregatorService:
             return assembly.plain_driver(JobDriver, time.monotonic())
         # A plain job's aggregator does not load the key holder's client.
         from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
-        from hetertrain_cloud.key_holders import KeyHolders
+        from hetertrain_cloud.key_holder.key_holders import KeyHolders
 
         key_holders = KeyHolders(settings.key_holders_file, settings.own_key_holder_state)
         return PrivateJobDriver(

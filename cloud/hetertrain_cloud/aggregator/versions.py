@@ -15,15 +15,6 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.aggregation.new_version import NewVersion
-from hetertrain.core.description import ModelDescription
-from hetertrain.core.model import Checkpoint, Model
-from hetertrain.core.strategies import State
-from hetertrain.errors import StoreError
-from hetertrain.logging import Logger
-from hetertrain.storage.database import store_errors
-from hetertrain.storage.inbox import forget_before
-from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.aggregator.code_change import CodeChange
 from hetertrain_cloud.aggregator.run_id import later_run_id
 from hetertrain_cloud.evaluation.files import ModelFiles, Subject
@@ -41,10 +32,19 @@ from hetertrain_cloud.store.checkpoints import (
     read_model,
     write_model,
 )
-from hetertrain_cloud.store.code_record import Code
 from hetertrain_cloud.store.erasure import new_alias
-from hetertrain_cloud.store.mismatch_record import MISMATCH_NOTE, Mismatch
+from hetertrain_cloud.store.new_version import NewVersion
+from hetertrain_cloud.store.records.code_record import Code
+from hetertrain_cloud.store.records.mismatch_record import MISMATCH_NOTE, Mismatch
 from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, read_rollbacks, write_rollbacks
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.learning.strategies import State
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.protocol.description import ModelDescription
+from hetertrain_core.protocol.model import Checkpoint, Model
+from hetertrain_core.storage.database import store_errors
+from hetertrain_core.storage.inbox import forget_before
 
 
 class JobVersions:

@@ -16,7 +16,7 @@ from typing import IO, Literal, cast
 
 from pydantic import AwareDatetime, BaseModel
 
-from hetertrain.errors import BackupError
+from hetertrain_core.base.errors import BackupError
 
 FORMAT = 1
 HEADER, CHECKSUMS = "hetertrain-backup.json", "SHA256SUMS"

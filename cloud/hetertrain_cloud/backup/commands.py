@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hetertrain.acceptance import accept_option
-from hetertrain.errors import SettingsError
+from hetertrain_core.base.acceptance import accept_option
+from hetertrain_core.base.errors import SettingsError
 
 if TYPE_CHECKING:
     from hetertrain_cloud.backup.archive import Progress, Summary
@@ -87,10 +87,10 @@ def run_backup(arguments: argparse.Namespace) -> int:
 
 def run_restore(arguments: argparse.Namespace) -> int:
     """Restore a backup, or only verify it."""
-    from hetertrain.storage.database import store_errors
     from hetertrain_cloud.backup.archive import ArchiveReader
     from hetertrain_cloud.backup.old_state import Revocations
     from hetertrain_cloud.backup.restore import restore, verify
+    from hetertrain_core.storage.database import store_errors
 
     revoked = Revocations(
         old_state=arguments.old_state,
@@ -156,7 +156,7 @@ def _progress(arguments: argparse.Namespace) -> Progress:
 
 
 def _report(arguments: argparse.Namespace, verb: str, summary: Summary, note: str) -> str:
-    from hetertrain.text import many
+    from hetertrain_core.base.text import many
 
     if arguments.json:
         return summary.model_dump_json(indent=2) + "\n"

@@ -21,9 +21,6 @@ from pathlib import Path
 from typing import IO
 
 from hetertrain import __version__
-from hetertrain.errors import BackupError
-from hetertrain.storage.database import LOCK_FILE, log_of, own_directory, store_errors
-from hetertrain.storage.files import sync
 from hetertrain_cloud.backup import postgres
 from hetertrain_cloud.backup.archive import (
     AUTHORITY,
@@ -41,11 +38,14 @@ from hetertrain_cloud.backup.key_holder import identity_files
 from hetertrain_cloud.backup.places import control_database, name_of, refuse_shared, sqlite_file
 from hetertrain_cloud.backup.resume import check_complete
 from hetertrain_cloud.backup.snapshot import Files, begin_reading, copy_database, files_in, pinned
+from hetertrain_cloud.control.access.pki.authority import CERTIFICATE_FILE, KEY_FILE
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE, KEY_FILE
+from hetertrain_cloud.control.jobs.jobs import unknown_folders
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.training.jobs import unknown_folders
-from hetertrain_cloud.own_key_holder import FINGERPRINT_FILE
+from hetertrain_cloud.key_holder.own_key_holder import FINGERPRINT_FILE
+from hetertrain_core.base.errors import BackupError
+from hetertrain_core.storage.database import LOCK_FILE, log_of, own_directory, store_errors
+from hetertrain_core.storage.files import sync
 
 SCRATCH_PREFIX = ".hetertrain-backup-"
 _BY_DIGEST = re.compile(rf"{CONTROL}/files/([0-9a-f]{{64}})")

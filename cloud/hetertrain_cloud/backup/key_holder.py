@@ -1,6 +1,6 @@
 """The cloud's own key holder in a backup, at a start, and after the loss of its ledger.
 
-``hetertrain_cloud.own_key_holder`` says what may be kept of it, and why.
+``hetertrain_cloud.key_holder.own_key_holder`` says what may be kept of it, and why.
 """
 
 from __future__ import annotations
@@ -10,25 +10,25 @@ from contextlib import suppress
 from cryptography.hazmat.primitives import serialization
 from sqlalchemy import select
 
-from hetertrain.errors import HetertrainError, SettingsError, StoreError
-from hetertrain.identity.security import load_or_make_key, public_digest
-from hetertrain.logging import get_logger
-from hetertrain.privacy.plan import read_plan
-from hetertrain.storage.database import store_errors
+from hetertrain_cloud.control.access.pki.authority import PASSPHRASE_FILE
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.question_tables import Question
+from hetertrain_cloud.control.db.query_tables import Question
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.pki.authority import PASSPHRASE_FILE
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.key_holders import OWN
-from hetertrain_cloud.own_key_holder import (
+from hetertrain_cloud.key_holder.key_holders import OWN
+from hetertrain_cloud.key_holder.own_key_holder import (
     FINGERPRINT_FILE,
     IDENTITY_FILE,
     OwnKeyHolder,
     RememberedService,
 )
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_cloud.store.privacy_record import plan_of
+from hetertrain_cloud.store.records.privacy_record import plan_of
+from hetertrain_core.base.errors import HetertrainError, SettingsError, StoreError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.identity.security import load_or_make_key, public_digest
+from hetertrain_core.privacy.plan import read_plan
+from hetertrain_core.storage.database import store_errors
 
 
 def identity_files(settings: CloudSettings) -> tuple[dict[str, bytes], str]:

@@ -18,11 +18,6 @@ from cryptography import x509
 from sqlalchemy import Connection, TableClause, column, inspect, select, table
 from sqlalchemy.exc import SQLAlchemyError
 
-from hetertrain.acceptance import Finding, refusal_text
-from hetertrain.errors import BackupError, StoreError
-from hetertrain.identity.security import is_issued_by
-from hetertrain.ota.lifecycle import ENDED, Phase
-from hetertrain.storage.database import log_of
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.publisher_tables import ListOfPublishers
@@ -42,6 +37,11 @@ from hetertrain_cloud.control.db.tables import (
 )
 from hetertrain_cloud.control.nodes.enrolment import EXPELLED
 from hetertrain_cloud.control.settings import CONTROL_DIRECTORY, CloudSettings
+from hetertrain_cloud.decisions.lifecycle import ENDED, Phase
+from hetertrain_core.base.acceptance import Finding, refusal_text
+from hetertrain_core.base.errors import BackupError, StoreError
+from hetertrain_core.identity.security import is_issued_by
+from hetertrain_core.storage.database import log_of
 
 Rows = dict[Any, Json]
 """The rows of a table, by their key."""

@@ -10,11 +10,11 @@ import psycopg
 from sqlalchemy import inspect
 from sqlalchemy.exc import DBAPIError
 
-from hetertrain.errors import BackupError, StoreError
-from hetertrain.storage.database import store_errors
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.shared_tables import SharedStore
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_core.base.errors import BackupError, StoreError
+from hetertrain_core.storage.database import store_errors
 
 
 @contextmanager

@@ -14,9 +14,9 @@ from typing import Any, cast
 import psycopg
 from sqlalchemy import Connection
 
-from hetertrain.errors import BackupError
 from hetertrain_cloud.backup.archive import BLOCK_BYTES
 from hetertrain_cloud.control.db.engines import BULK_SILENCE_SECONDS, limit_silence
+from hetertrain_core.base.errors import BackupError
 
 SCHEMA_FILE = "schema.json"
 _OURS = """

@@ -26,14 +26,6 @@ from typing import IO
 from alembic.script import ScriptDirectory
 from sqlalchemy import inspect, select
 
-from hetertrain.errors import BackupError, CredentialError, StoreError
-from hetertrain.identity.security import load_or_make_key, read_certificate, write_private
-from hetertrain.storage.database import LOCK_FILE, log_of, own_directory
-from hetertrain.storage.files import reserved_temporary, sync, write_whole
-from hetertrain.storage.notes import unseal
-from hetertrain.storage.store import FILE
-from hetertrain.upgrade.formats import FOLDER_FILE, JOB_FOLDER_FORMAT
-from hetertrain.wire.topics import is_name
 from hetertrain_cloud.backup import postgres
 from hetertrain_cloud.backup.archive import (
     AUTHORITY,
@@ -55,17 +47,25 @@ from hetertrain_cloud.backup.old_state import (
 from hetertrain_cloud.backup.places import control_database, name_of, refuse_shared, sqlite_file
 from hetertrain_cloud.backup.resume import ACTOR, INCOMPLETE_FILE, RESTORED, amend, mark_job
 from hetertrain_cloud.control import db
-from hetertrain_cloud.control.db.audit import Change
-from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.tables import AuditEntry, Json
-from hetertrain_cloud.control.pki.authority import (
+from hetertrain_cloud.control.access.pki.authority import (
     CERTIFICATE_FILE,
     CLOCK_SKEW,
     KEY_FILE,
     PASSPHRASE_FILE,
 )
+from hetertrain_cloud.control.db.audit import Change
+from hetertrain_cloud.control.db.database import Database
+from hetertrain_cloud.control.db.tables import AuditEntry, Json
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.store.history import LADDER, RESTORED_FILE
+from hetertrain_core.base.errors import BackupError, CredentialError, StoreError
+from hetertrain_core.identity.security import load_or_make_key, read_certificate, write_private
+from hetertrain_core.protocol.topics import is_name
+from hetertrain_core.storage.database import LOCK_FILE, log_of, own_directory
+from hetertrain_core.storage.files import reserved_temporary, sync, write_whole
+from hetertrain_core.storage.notes import unseal
+from hetertrain_core.storage.store import FILE
+from hetertrain_core.storage.upgrade.formats import FOLDER_FILE, JOB_FOLDER_FORMAT
 
 STAGING = ".hetertrain-restore"
 _AUDIT_KIND = "backup"

@@ -14,8 +14,6 @@ from pathlib import Path
 
 from sqlalchemy import case, delete, inspect, select, update
 
-from hetertrain.errors import BackupError
-from hetertrain.storage.store import FILE
 from hetertrain_cloud.backup.key_holder import recall
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
@@ -32,6 +30,8 @@ from hetertrain_cloud.control.nodes.enrolment import CERTIFICATE_LIFETIME, ENROL
 from hetertrain_cloud.control.operations.forgetting import forget
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.store.history import RESTORED_FILE, note_newest
+from hetertrain_core.base.errors import BackupError
+from hetertrain_core.storage.store import FILE
 
 INCOMPLETE_FILE = ".hetertrain-restore-incomplete"
 """In the state directory, from a restore's first write to its last."""

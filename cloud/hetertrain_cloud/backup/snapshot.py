@@ -16,11 +16,11 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import IO
 
-from hetertrain.errors import BackupError
-from hetertrain.storage.database import LOCK_FILE
 from hetertrain_cloud.store.checkpoints import FINAL_DUE_FILE
 from hetertrain_cloud.store.history import NEWEST_FILE
 from hetertrain_cloud.store.reserve import RESERVE_FILE
+from hetertrain_core.base.errors import BackupError
+from hetertrain_core.storage.database import LOCK_FILE
 
 PIN_SECONDS = 120.0
 LOCK_SECONDS = 10.0

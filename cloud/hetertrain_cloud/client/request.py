@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-from hetertrain.url_paths import url_path
 from hetertrain_cloud.client.parsing import parse
+from hetertrain_core.base.url_paths import url_path
 
 
 @dataclass(frozen=True)

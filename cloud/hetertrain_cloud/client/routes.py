@@ -13,12 +13,12 @@ from hetertrain_cloud.client.request import Route
 from hetertrain_cloud.schemas.pages import Page
 
 if TYPE_CHECKING:
-    import hetertrain_cloud.schemas.claims
-    import hetertrain_cloud.schemas.field
+    import hetertrain_cloud.schemas.enrolment_tokens
     import hetertrain_cloud.schemas.fleet
     import hetertrain_cloud.schemas.jobs
     import hetertrain_cloud.schemas.nodes
-    import hetertrain_cloud.schemas.questions
+    import hetertrain_cloud.schemas.production_error
+    import hetertrain_cloud.schemas.queries
     import hetertrain_cloud.schemas.releases
     import hetertrain_cloud.schemas.spread
     import hetertrain_cloud.schemas.system
@@ -50,10 +50,10 @@ delete_filter = Route("DELETE", "/me/filters/{name}", _no_json)
 show_provider = Route("GET", "/sso", lambda: schemas.users.SsoShown)
 log_in_with_code = Route("POST", "/sso/sessions", lambda: schemas.users.SessionShown)
 
-show_authority = Route("GET", "/authority", lambda: schemas.claims.Authority)
-list_claims = Route("GET", "/claims", lambda: Page[schemas.claims.ClaimShown])
-create_claim = Route("POST", "/claims", lambda: schemas.claims.ClaimMade)
-show_claim = Route("GET", "/claims/{name}", lambda: schemas.claims.ClaimShown)
+show_authority = Route("GET", "/authority", lambda: schemas.enrolment_tokens.Authority)
+list_claims = Route("GET", "/claims", lambda: Page[schemas.enrolment_tokens.ClaimShown])
+create_claim = Route("POST", "/claims", lambda: schemas.enrolment_tokens.ClaimMade)
+show_claim = Route("GET", "/claims/{name}", lambda: schemas.enrolment_tokens.ClaimShown)
 revoke_claim = Route("DELETE", "/claims/{name}", _no_json)
 
 list_cells = Route("GET", "/cells", lambda: Page[schemas.fleet.CellShown])
@@ -145,23 +145,23 @@ show_proof = Route("GET", "/releases/{name}/proof", lambda: schemas.releases.Pro
 download_release_file = Route("GET", "/releases/{name}/files/{digest}", _no_json)
 download_code = Route("GET", "/releases/{name}/code", _no_json)
 list_field_errors = Route(
-    "GET", "/releases/{name}/field", lambda: Page[schemas.field.FieldSampleShown]
+    "GET", "/releases/{name}/field", lambda: Page[schemas.production_error.FieldSampleShown]
 )
 
 preview_evaluation = Route(
     "POST",
     "/jobs/{job}/versions/{version}/evaluation-previews",
-    lambda: schemas.questions.QuestionPreview,
+    lambda: schemas.queries.QuestionPreview,
 )
 create_evaluation = Route(
-    "POST", "/jobs/{job}/versions/{version}/evaluations", lambda: schemas.questions.QuestionShown
+    "POST", "/jobs/{job}/versions/{version}/evaluations", lambda: schemas.queries.QuestionShown
 )
-preview_question = Route("POST", "/question-previews", lambda: schemas.questions.QuestionPreview)
-create_question = Route("POST", "/questions", lambda: schemas.questions.QuestionShown)
-list_questions = Route("GET", "/questions", lambda: Page[schemas.questions.QuestionListed])
-show_question = Route("GET", "/questions/{name}", lambda: schemas.questions.QuestionShown)
-close_question = Route("POST", "/questions/{name}/close", lambda: schemas.questions.QuestionShown)
-cancel_question = Route("POST", "/questions/{name}/cancel", lambda: schemas.questions.QuestionShown)
+preview_question = Route("POST", "/question-previews", lambda: schemas.queries.QuestionPreview)
+create_question = Route("POST", "/questions", lambda: schemas.queries.QuestionShown)
+list_questions = Route("GET", "/questions", lambda: Page[schemas.queries.QuestionListed])
+show_question = Route("GET", "/questions/{name}", lambda: schemas.queries.QuestionShown)
+close_question = Route("POST", "/questions/{name}/close", lambda: schemas.queries.QuestionShown)
+cancel_question = Route("POST", "/questions/{name}/cancel", lambda: schemas.queries.QuestionShown)
 delete_question = Route("DELETE", "/questions/{name}", _no_json)
 
 list_alerts = Route("GET", "/alerts", lambda: schemas.system.Alerts)

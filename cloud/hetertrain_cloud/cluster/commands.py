@@ -9,8 +9,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hetertrain.cli.table import print_json
-from hetertrain.errors import SettingsError
+from hetertrain._cli.table import print_json
+from hetertrain_core.base.errors import SettingsError
 
 if TYPE_CHECKING:
     from hetertrain_cloud.control.settings import CloudSettings
@@ -32,9 +32,9 @@ def add_migrate_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_migrate(arguments: argparse.Namespace) -> int:
     """Copy a stopped installation to PostgreSQL and S3."""
-    from hetertrain.text import many
     from hetertrain_cloud.cluster.migrate import migrate
-    from hetertrain_cloud.control.shared.opening import open_objects
+    from hetertrain_cloud.control.bucket.opening import open_objects
+    from hetertrain_core.base.text import many
 
     def progress(what: str) -> None:
         sys.stderr.write("" if arguments.json else f"copying {what}\n")
@@ -64,8 +64,8 @@ def _read_target(path: Path) -> CloudSettings:
     """Read the file alone: variables and flags are the source's."""
     from pydantic import ValidationError
 
-    from hetertrain.config import read_toml
     from hetertrain_cloud.control.settings import CloudSettings
+    from hetertrain_core.base.config import read_toml
 
     try:
         return CloudSettings.model_validate(read_toml(path, "the file of --to").get("cloud", {}))

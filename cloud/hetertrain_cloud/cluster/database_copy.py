@@ -14,13 +14,13 @@ from sqlalchemy import Connection, delete, func, insert, inspect, select
 from sqlalchemy import Table as Rows
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.errors import BackupError
-from hetertrain.storage.database import log_of
 from hetertrain_cloud.backup import postgres
 from hetertrain_cloud.backup.places import name_of, sqlite_file
 from hetertrain_cloud.cluster.outbox import storable
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import AuditHead, Table
+from hetertrain_core.base.errors import BackupError
+from hetertrain_core.storage.database import log_of
 
 BATCH_ROWS = 1000
 

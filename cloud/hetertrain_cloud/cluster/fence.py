@@ -14,19 +14,19 @@ from pathlib import Path
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from hetertrain.core.retry import RetryDelay
-from hetertrain.errors import StoreError
-from hetertrain.link.upstream import Link
-from hetertrain.logging import get_logger
-from hetertrain.storage.store import Store
 from hetertrain_cloud.aggregator.fence import Newest
 from hetertrain_cloud.cluster import outbox
 from hetertrain_cloud.cluster.fenced_link import FencedLink
 from hetertrain_cloud.cluster.lease import Lease, LeaseError, take_lease
 from hetertrain_cloud.cluster.publisher import Publisher, reason_of
+from hetertrain_cloud.control.bucket.objects import Objects
+from hetertrain_cloud.control.bucket.opening import open_objects
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.shared.objects import Objects
-from hetertrain_cloud.control.shared.opening import open_objects
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.base.retry import RetryDelay
+from hetertrain_core.link.upstream import Link
+from hetertrain_core.storage.store import Store
 
 HISTORY_SECONDS, MODELS_SECONDS = 0.5, 1.0
 SLOW_SECONDS = 10

@@ -11,10 +11,10 @@ import threading
 import time
 from collections.abc import Callable
 
-from hetertrain.link.upstream import Link
-from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.cluster.lease import LEASE_SECONDS, LeaseError
 from hetertrain_cloud.cluster.publisher import reason_of
+from hetertrain_core.link.upstream import Link
+from hetertrain_core.protocol.link_events import Outgoing
 
 RENEW_SECONDS = 1.0
 """An idle aggregator, too, learns this soon that it has lost the lease."""

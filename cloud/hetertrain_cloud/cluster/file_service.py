@@ -7,13 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from hetertrain.errors import StoreError
-from hetertrain.transport import mqtt
 from hetertrain_cloud.aggregator.file_service import FileService
 from hetertrain_cloud.cluster.publisher import reason_of
+from hetertrain_cloud.control.bucket.objects import CONTROL, BucketStore
+from hetertrain_cloud.control.bucket.opening import open_objects
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.shared.objects import CONTROL, BucketStore
-from hetertrain_cloud.control.shared.opening import open_objects
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.transport import mqtt
 
 FETCHES_AT_ONCE = 4
 FILES_MAX, REQUESTS_MAX = 64, 1000

@@ -18,17 +18,6 @@ from pathlib import Path
 
 from sqlalchemy import ColumnElement, delete
 
-from hetertrain.errors import StoreError
-from hetertrain.logging import get_logger
-from hetertrain.storage.database import (
-    LOCK_FILE,
-    PAGE_BYTES,
-    open_database,
-    own_directory,
-    store_errors,
-)
-from hetertrain.storage.files import sha256_of, sync
-from hetertrain.storage.store import FILE, LOG_BYTES
 from hetertrain_cloud.backup.snapshot import begin_reading, copy_database
 from hetertrain_cloud.cluster import outbox
 from hetertrain_cloud.cluster.lease import (
@@ -41,6 +30,9 @@ from hetertrain_cloud.cluster.lease import (
     write_mark,
 )
 from hetertrain_cloud.cluster.publisher import MIRRORED, Publisher, models_in
+from hetertrain_cloud.control.bucket.history import SharedHistory
+from hetertrain_cloud.control.bucket.objects import CONTROL, DamagedObjectError, Objects
+from hetertrain_cloud.control.bucket.placement import HANDOVER, JOURNAL, loss_of, reassign
 from hetertrain_cloud.control.db.shared_tables import (
     HISTORY,
     Placement,
@@ -49,15 +41,23 @@ from hetertrain_cloud.control.db.shared_tables import (
     StoredObject,
     columns_of,
 )
+from hetertrain_cloud.control.jobs.jobs import clean_up, delete_folder
+from hetertrain_cloud.control.jobs.models import order_rollback
 from hetertrain_cloud.control.operations import forgetting
-from hetertrain_cloud.control.shared.history import SharedHistory
-from hetertrain_cloud.control.shared.objects import CONTROL, DamagedObjectError, Objects
-from hetertrain_cloud.control.shared.placement import HANDOVER, JOURNAL, loss_of, reassign
-from hetertrain_cloud.control.training.jobs import clean_up, delete_folder
-from hetertrain_cloud.control.training.models import order_rollback
 from hetertrain_cloud.store.checkpoints import EXPORTS, PROMOTED, kept_versions
 from hetertrain_cloud.store.erasure import erase_history
 from hetertrain_cloud.store.history import LADDER, NEWEST_FILE, RESTORED_FILE, note_newest
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.storage.database import (
+    LOCK_FILE,
+    PAGE_BYTES,
+    open_database,
+    own_directory,
+    store_errors,
+)
+from hetertrain_core.storage.files import sha256_of, sync
+from hetertrain_core.storage.store import FILE, LOG_BYTES
 
 INITIAL_FILE = "initial.safetensors"
 """In a job's folder: its initial model, so that an aggregator starts without the bucket."""

@@ -16,12 +16,12 @@ from pathlib import Path
 from sqlalchemy import text, update
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.errors import TransportError
-from hetertrain.storage.files import write_whole
+from hetertrain_cloud.control.bucket.placement import end_sessions, session_name
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.engines import SILENCE_SECONDS, limit_silence
 from hetertrain_cloud.control.db.shared_tables import Placement
-from hetertrain_cloud.control.shared.placement import end_sessions, session_name
+from hetertrain_core.base.errors import TransportError
+from hetertrain_core.storage.files import write_whole
 
 LEASE_SECONDS = 3.0
 """A confirmation allows sending for this long; a takeover waits as long."""

@@ -23,26 +23,26 @@ from sqlalchemy import delete, select, update
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.retry import RetryDelay
-from hetertrain.errors import StoreError
-from hetertrain.logging import get_logger
-from hetertrain.storage.database import own_directory, store_errors
-from hetertrain.storage.files import write_whole
 from hetertrain_cloud.cluster import handover
 from hetertrain_cloud.cluster.lease import read_mark
 from hetertrain_cloud.cluster.publisher import reason_of
 from hetertrain_cloud.control.alerts.server import disk_free
+from hetertrain_cloud.control.bucket import placement as placing
+from hetertrain_cloud.control.bucket.objects import BucketStore, DamagedObjectError, Objects
+from hetertrain_cloud.control.bucket.placement import SILENT, is_to_run
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.shared_tables import Placement, RetiredFolder, Supervisor, upsert
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.jobs import jobs as rules
+from hetertrain_cloud.control.jobs.models import order_rollback
 from hetertrain_cloud.control.operations import forgetting
-from hetertrain_cloud.control.shared import placement as placing
-from hetertrain_cloud.control.shared.objects import BucketStore, DamagedObjectError, Objects
-from hetertrain_cloud.control.shared.placement import SILENT, is_to_run
-from hetertrain_cloud.control.training import jobs as rules
-from hetertrain_cloud.control.training.models import order_rollback
 from hetertrain_cloud.control.upkeep.retention import forget_half_written
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.base.retry import RetryDelay
+from hetertrain_core.storage.database import own_directory, store_errors
+from hetertrain_core.storage.files import write_whole
 
 VOLUME_FILE = ".volume"
 REPORT_SECONDS = 3.0

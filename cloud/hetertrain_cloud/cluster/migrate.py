@@ -25,12 +25,7 @@ from pathlib import Path
 from sqlalchemy import inspect, select, update
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.errors import BackupError
-from hetertrain.storage.database import LOCK_FILE, read_database
-from hetertrain.storage.files import sha256_of
-from hetertrain.storage.store import FILE
-from hetertrain.upgrade.formats import OLD_INBOX, check_folder
-from hetertrain.upgrade.jobs import convert_history
+from hetertrain_cloud.aggregator.upgrade.jobs import convert_history
 from hetertrain_cloud.backup.create import check_source
 from hetertrain_cloud.backup.places import control_database
 from hetertrain_cloud.cluster import outbox
@@ -38,21 +33,26 @@ from hetertrain_cloud.cluster.database_copy import checksum, copy_database, read
 from hetertrain_cloud.cluster.handover import publish_folder, publish_journal
 from hetertrain_cloud.cluster.lease import Lease
 from hetertrain_cloud.cluster.publisher import models_in
+from hetertrain_cloud.control.access.pki.authority import CERTIFICATE_FILE
+from hetertrain_cloud.control.access.pki.shared_authority import bind_certificate
+from hetertrain_cloud.control.bucket.objects import CONTROL, Objects, set_names
+from hetertrain_cloud.control.bucket.opening import begin_sharing
+from hetertrain_cloud.control.bucket.placement import place
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.shared_tables import HISTORY, Placement, SharedStore, StoredObject
 from hetertrain_cloud.control.db.tables import AuditEntry, AuditHead, Job
-from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE
-from hetertrain_cloud.control.pki.shared_authority import bind_certificate
+from hetertrain_cloud.control.jobs.jobs import unknown_folders
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.shared.objects import CONTROL, Objects, set_names
-from hetertrain_cloud.control.shared.opening import begin_sharing
-from hetertrain_cloud.control.shared.placement import place
-from hetertrain_cloud.control.training.jobs import unknown_folders
-from hetertrain_cloud.key_holders import OWN
-from hetertrain_cloud.own_key_holder import OwnKeyHolder
+from hetertrain_cloud.key_holder.key_holders import OWN
+from hetertrain_cloud.key_holder.own_key_holder import OwnKeyHolder
 from hetertrain_cloud.store.checkpoints import EXPORTS, PROMOTED
 from hetertrain_cloud.store.history import LADDER, RESTORED_FILE
+from hetertrain_core.base.errors import BackupError
+from hetertrain_core.storage.database import LOCK_FILE, read_database
+from hetertrain_core.storage.files import sha256_of
+from hetertrain_core.storage.store import FILE
+from hetertrain_core.storage.upgrade.formats import OLD_INBOX, check_folder
 
 _AUDIT_KIND = "migration"
 _PROBE = "installations/probe"

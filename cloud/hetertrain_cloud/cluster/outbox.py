@@ -18,10 +18,10 @@ from typing import Any
 from sqlalchemy import Table, bindparam, delete, select
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.storage.database import read_database, store_errors
-from hetertrain.storage.store import FILE
 from hetertrain_cloud.control.db.shared_tables import HISTORY, columns_of, upsert
 from hetertrain_cloud.store.history import LADDER
+from hetertrain_core.storage.database import read_database, store_errors
+from hetertrain_core.storage.store import FILE
 
 BATCH_ROWS_MAX = 1000
 BATCH_BYTES_MAX = 8 << 20

@@ -12,13 +12,11 @@ from typing import IO
 from sqlalchemy import update
 from sqlalchemy.exc import SQLAlchemyError
 
-from hetertrain.errors import StoreError
-from hetertrain.storage.database import store_errors
 from hetertrain_cloud.backup.snapshot import pinned
 from hetertrain_cloud.cluster import outbox
 from hetertrain_cloud.cluster.lease import Lease
+from hetertrain_cloud.control.bucket.objects import BucketStore, Objects, digest_of, set_names
 from hetertrain_cloud.control.db.shared_tables import StoredObject
-from hetertrain_cloud.control.shared.objects import BucketStore, Objects, digest_of, set_names
 from hetertrain_cloud.store.checkpoints import (
     BEST,
     EVALUATED,
@@ -28,6 +26,8 @@ from hetertrain_cloud.store.checkpoints import (
     checkpoint_path,
     versions_in,
 )
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.storage.database import store_errors
 
 MIRRORED = ("checkpoints", f"checkpoints/{OLDER}", f"checkpoints/{STRATEGY}", EVALUATED, BEST)
 """The folders that the aggregator writes; the store has the same files under the same names."""

@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable
 import httpx2
 from fastapi import FastAPI
 
-from hetertrain.errors import ControlError
-from hetertrain.identity.control import json_request
-from hetertrain.url_paths import check_path
 from hetertrain_cloud.client.request import Request
 from hetertrain_cloud.console import words
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
 from hetertrain_cloud.schemas.pages import Page
+from hetertrain_core.base.errors import ControlError
+from hetertrain_core.base.url_paths import check_path
+from hetertrain_core.identity.control import json_request
 
 TIMEOUT_SECONDS = 10.0
 type Reader[T] = Callable[..., Awaitable[Page[T]]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from dataclasses import dataclass, field
 
-from hetertrain.core.messages import GATEWAY_ROLE
+from hetertrain_core.protocol.messages import GATEWAY_ROLE
 
 USER, PROGRAM = "hetertrain", "/opt/hetertrain/bin/hetertrain"
 """As ``script/install-vehicle`` and the systemd units have them."""

@@ -11,7 +11,7 @@ from hetertrain_cloud.console import connection, notices, screens, sso
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.gate import MOUNT, STATIC, Gate, session_of
 from hetertrain_cloud.console.view import register
-from hetertrain_cloud.control.users import by_session
+from hetertrain_cloud.control.access.users import by_session
 
 RECONNECT_SECONDS = 30.0
 """NiceGUI derives its pings from this time: a silent connection is replaced after 36 seconds."""

@@ -9,18 +9,18 @@ from urllib.parse import urlencode
 from fastapi import APIRouter, Request, Response
 from starlette.responses import RedirectResponse
 
-from hetertrain.logging import get_logger
-from hetertrain.text import printable
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.gate import LOGIN, MOUNT
 from hetertrain_cloud.console.notices import notice
+from hetertrain_cloud.control.access.sso import sign_in
+from hetertrain_cloud.control.access.sso.accounts import CODE_LIFETIME
+from hetertrain_cloud.control.access.sso.sign_in import ATTEMPT_LIFETIME, Attempt
 from hetertrain_cloud.control.api.convention import Plane, party_of, set_session_cookie
 from hetertrain_cloud.control.api.limits import caller_network, limited
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.sso import sign_in
-from hetertrain_cloud.control.sso.accounts import CODE_LIFETIME
-from hetertrain_cloud.control.sso.sign_in import ATTEMPT_LIFETIME, Attempt
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.base.text import printable
 
 START, CALLBACK = "/sso/login", "/sso/callback"
 COOKIE_PREFIX = "__Host-hetertrain_sso_"

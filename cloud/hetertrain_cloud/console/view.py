@@ -16,15 +16,15 @@ from nicegui.element import Element
 from nicegui.elements.dark_mode import DarkMode
 from nicegui.events import GenericEventArguments
 
-from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.request import Request
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ApiClient, ProblemAnswer
 from hetertrain_cloud.console.connection import KEEP_SECONDS, Connection
-from hetertrain_cloud.console.elements import Region, button, empty, icon, link, tag
-from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.gate import LOGIN, MOUNT, quoted_path
+from hetertrain_cloud.console.widgets.elements import Region, button, empty, icon, link, tag
+from hetertrain_cloud.console.widgets.forms import Dialog, Field
+from hetertrain_core.base.url_paths import url_path
 
 LIVE_SECONDS = 2.0
 COUNT_SECONDS = 15.0

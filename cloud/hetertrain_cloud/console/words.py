@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 
 import humanize
 
-from hetertrain.core.tiers import TIERS
-from hetertrain.labels import label as label
-from hetertrain.text import duration as duration
-from hetertrain.text import many as many
-from hetertrain.text import size as size
+from hetertrain_cloud.text.labels import label as label
+from hetertrain_core.base.text import duration as duration
+from hetertrain_core.base.text import many as many
+from hetertrain_core.base.text import size as size
+from hetertrain_core.learning.tiers import TIERS
 
 _OPENING = re.compile(
     r"(?:it|there|this|that|you"

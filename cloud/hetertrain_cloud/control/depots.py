@@ -2,7 +2,7 @@
 that it has not confirmed. Whatever tells an operator of a depot calls ``read``.
 
 The record is the depot's row, so it survives a restart, and all replicas agree on it. Check-ins
-write it here, and the leader adds what the broker tells (``server.depots``).
+write it here, and the leader adds what the broker tells (``leader.depots``).
 
 An order counts as heard only when the depot has confirmed it. The audit trail numbers all orders,
 so two of its numbers say how far a depot has come:
@@ -11,7 +11,7 @@ so two of its numbers say how far a depot has come:
   access rights as installed.
 - ``assignments_heard`` covers rollbacks and the revocations of publishers. It advances when the
   depot lists the current assignments of all its vehicles. That says nothing of the vehicles
-  themselves, for which there is ``ota.confirmation``.
+  themselves, for which there is ``releases.confirmation``.
 """
 
 from __future__ import annotations
@@ -27,12 +27,8 @@ from sqlalchemy import Text, cast, select, update
 from sqlalchemy.orm import InstrumentedAttribute
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.identity.check_in import CheckIn
-from hetertrain.ota.rollout_state import Labels, Rollout
-from hetertrain.ota.standing import GONE
-from hetertrain.text import many, printable
-from hetertrain_cloud.control import cells
+from hetertrain_cloud.control import shards
+from hetertrain_cloud.control.access.pki.authority import CLOCK_SKEW
 from hetertrain_cloud.control.db.tables import (
     AuditEntry,
     AuditHead,
@@ -45,9 +41,13 @@ from hetertrain_cloud.control.db.tables import (
 )
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.nodes.node_reasons import store_failure
-from hetertrain_cloud.control.ota.releases import rollout_of
-from hetertrain_cloud.control.pki.authority import CLOCK_SKEW
+from hetertrain_cloud.control.releases.releases import rollout_of
+from hetertrain_cloud.control.releases.rollout.rollout_state import Labels, Rollout
 from hetertrain_cloud.schemas.depots import NAMES_SHOWN, DepotOfJob, DepotShown, UnconfirmedOrder
+from hetertrain_core.base.text import many, printable
+from hetertrain_core.identity.check_in import CheckIn
+from hetertrain_core.protocol.messages import GATEWAY_ROLE
+from hetertrain_core.releases.standing import GONE
 
 CONTACT_PRECISION = timedelta(minutes=1)
 """While a depot is connected and has no news, its last contact is stored this often."""
@@ -121,7 +121,7 @@ def news(cell: Cell, record: DepotShown, live: LiveFleet, *, is_mute: bool) -> d
     Args:
         is_mute: whether the depot has answered calls without checking in.
     """
-    heard = [seen for seen, is_on in live.presence(cells.gateway_names(cell)) if seen and is_on]
+    heard = [seen for seen, is_on in live.presence(shards.gateway_names(cell)) if seen and is_on]
     if all(seen.is_retained for seen in heard):  # The broker may have kept them for days.
         return {}
     found = {Problem.STORE: next(filter(None, (store_failure(each.state) for each in heard)), "")}
@@ -129,12 +129,12 @@ def news(cell: Cell, record: DepotShown, live: LiveFleet, *, is_mute: bool) -> d
         why = cell.refusal or "it reaches the broker, but not the API"
         found[Problem.CHECK_IN] = f"{why}, so it takes no revocations, new jobs or certificates"
     changes: dict[str, object] = {"problems": _with(cell.problems, found)}
-    is_same = record.backlog_updates in (None, cells.total(cell, "backlog_updates"))
+    is_same = record.backlog_updates in (None, shards.total(cell, "backlog_updates"))
     is_recent = record.contact_at < cell.seen_at + CONTACT_PRECISION
     if is_same and is_recent and changes["problems"] == cell.problems:
         return {}
     if record.backlog_updates is not None:
-        figures = [each.model_dump() for each in cells.figures(cell, live, is_heard=True)]
+        figures = [each.model_dump() for each in shards.figures(cell, live, is_heard=True)]
         changes |= {"gateways": figures, "counted_at": record.backlog_at}
     return changes | {"seen_at": record.contact_at}
 
@@ -172,7 +172,7 @@ def _record(
 ) -> DepotShown:
     is_connected = live.is_online(cell.name)
     contact_at = now if is_connected else cell.seen_at
-    figures = cells.figures(cell, live, is_heard=is_connected)
+    figures = shards.figures(cell, live, is_heard=is_connected)
     is_known = is_connected and running.intersection(cell.jobs) <= {
         f.job for f in figures if f.is_up
     }
@@ -184,7 +184,7 @@ def _record(
         contact_at=contact_at,
         problem="; ".join(cell.problems[key] for key in kinds if key in cell.problems),
         backlog_updates=backlog if is_known else None,
-        last_backlog_updates=backlog if is_known else cells.total(cell, "backlog_updates"),
+        last_backlog_updates=backlog if is_known else shards.total(cell, "backlog_updates"),
         backlog_at=now if is_known else cell.counted_at or cell.seen_at,
         unconfirmed=list(orders.unconfirmed_by(cell, contact_at)),
     )
@@ -295,7 +295,7 @@ def of_node(
     homes = homes.where(Cell.is_depot, BrokerGuest.node == node)
     seen = live.node(node)
     for cell in transaction.scalars(homes.order_by(BrokerGuest.heard_at.desc())).all():
-        if seen is None or seen.via in cells.gateway_names(cell):
+        if seen is None or seen.via in shards.gateway_names(cell):
             return next(iter(read(transaction, live, now, names=[cell.name])), None)
     return None
 

@@ -11,15 +11,19 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import AfterValidator, Field, SecretStr, model_validator
 
-from hetertrain.config import is_secret, variable_name, warn
-from hetertrain.errors import SettingsError
-from hetertrain.identity.hosts import matching_hosts
-from hetertrain.identity.known_brokers import HOST_CHARACTERS_MAX, RETIRED_HOSTS_MAX, read_broker_ca
-from hetertrain.service import ConnectionSettings
-from hetertrain.wire import topics
 from hetertrain_cloud.control.sso_settings import SsoSettings
-from hetertrain_cloud.key_holders import KeyHolders
+from hetertrain_cloud.key_holder.key_holders import KeyHolders
 from hetertrain_cloud.store.bucket import StoreSettings
+from hetertrain_core.base.config import is_secret, variable_name, warn
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.identity.hosts import matching_hosts
+from hetertrain_core.identity.known_brokers import (
+    HOST_CHARACTERS_MAX,
+    RETIRED_HOSTS_MAX,
+    read_broker_ca,
+)
+from hetertrain_core.link.service import ConnectionSettings
+from hetertrain_core.protocol import topics
 
 if TYPE_CHECKING:
     from hetertrain_cloud.control.db.database import Database

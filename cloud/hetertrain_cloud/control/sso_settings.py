@@ -9,8 +9,8 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, StringConstraints, model_validator
 
-from hetertrain.config import Settings
-from hetertrain.identity.control import is_secure_url
+from hetertrain_core.base.config import Settings
+from hetertrain_core.identity.control import is_secure_url
 
 DISCOVERY_PATH = "/.well-known/openid-configuration"
 Text = Annotated[str, StringConstraints(strip_whitespace=True, min_length=1, max_length=255)]

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from hetertrain.core.frames import read_head
-from hetertrain.errors import StoreError, TaskError
-from hetertrain.ota.messages import TaskPackage
-from hetertrain.ota.packages import unpack_archive
-from hetertrain.ota.sandbox import kernel_refusal
-from hetertrain.ota.stages import InconclusiveError
-from hetertrain.storage.stored_files import StoredFile
+from hetertrain._sandbox.sandbox import kernel_refusal
+from hetertrain._sandbox.stages import InconclusiveError
+from hetertrain_core.base.errors import StoreError, TaskError
+from hetertrain_core.protocol.frames import read_head
+from hetertrain_core.releases.messages import TaskPackage
+from hetertrain_core.releases.packages.packages import unpack_archive
+from hetertrain_core.storage.stored_files import StoredFile
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
+from hetertrain_cloud.control.bucket.history import SharedHistory
+from hetertrain_cloud.control.bucket.objects import CONTROL, BucketStore, Objects
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.room import Priority
-from hetertrain_cloud.control.shared.history import SharedHistory
-from hetertrain_cloud.control.shared.objects import CONTROL, BucketStore, Objects
 from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.store.file_store import FileStore, FolderStore
 from hetertrain_cloud.store.history import JobHistory

@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from hetertrain.core.results.comparison import gain_over
-from hetertrain.core.results.divergence import SPAN_NODES_MIN, Score, has_drifted
-from hetertrain.core.results.evaluation import Headline, Result, Summary
-from hetertrain.storage.store import Store
-from hetertrain_cloud.store.comparison_record import (
+from hetertrain_cloud.decisions.divergence import SPAN_NODES_MIN, Score, has_drifted
+from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.records.comparison_record import (
     COMPARISON_NOTE,
     Compared,
     Comparison,
     parse_comparison,
     write_comparison,
 )
-from hetertrain_cloud.store.evaluation_record import Source
-from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.records.evaluation_record import Source
 from hetertrain_cloud.store.released_file import ReleasedVersions
+from hetertrain_core.evaluation.comparison import gain_over
+from hetertrain_core.evaluation.evaluation import Headline, Result, Summary
+from hetertrain_core.storage.store import Store
 
 RELEASED_MAX = 2
 """The most released versions in a comparison. An evaluation plan holds four models, two of which

@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hetertrain.core.aggregation.server_step import AVERAGE_DECAY
-from hetertrain.core.batch_norm.layers import is_fixed
-from hetertrain.core.layout import ParameterLayout, Vector
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.results.evaluation import Result, summarise
-from hetertrain.logging import get_logger
-from hetertrain.storage.spill import Spill
-from hetertrain.task import Task, evaluate, write_tensors
-from hetertrain.wire.topics import CLOUD_CELL
+from hetertrain._task import Task, evaluate, write_tensors
+from hetertrain_core.aggregation.server_step import AVERAGE_DECAY
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.evaluation.evaluation import Result, summarise
+from hetertrain_core.learning.batch_norm.layers import is_fixed
+from hetertrain_core.learning.layout import ParameterLayout, Vector
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.protocol.topics import CLOUD_CELL
+from hetertrain_core.storage.spill import Spill
 
 if TYPE_CHECKING:
     from torch import nn

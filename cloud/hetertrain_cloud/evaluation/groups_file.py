@@ -9,10 +9,10 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from hetertrain.storage.files import write_whole
 from hetertrain_cloud.evaluation.sampling import GroupPlaces
 from hetertrain_cloud.store.exclusions_file import FileFollower
 from hetertrain_cloud.store.history import GROUPS_FILE
+from hetertrain_core.storage.files import write_whole
 
 _GROUPS: TypeAdapter[GroupPlaces] = TypeAdapter(GroupPlaces)
 

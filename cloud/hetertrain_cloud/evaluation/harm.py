@@ -17,11 +17,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from hetertrain.core.results.evaluation import Headline, Result
-from hetertrain.core.results.outliers import error_ratio, has_learnt
 from hetertrain_cloud.evaluation.rounds import Rounds
 from hetertrain_cloud.evaluation.watch import IN_A_ROW
 from hetertrain_cloud.store.suspects import Rollback, Suspect
+from hetertrain_core.evaluation.evaluation import Headline, Result
+from hetertrain_core.evaluation.outliers import error_ratio, has_learnt
 
 HARM_FACTOR = 2.0
 """A harmed version has at least this multiple of an earlier one's error."""

@@ -11,8 +11,8 @@ import hashlib
 from collections import Counter
 from dataclasses import dataclass, field
 
-from hetertrain.core.messages import CELL_NODES_MAX
-from hetertrain_cloud.usual_route import DIRECT, Gateways
+from hetertrain_cloud.decisions.usual_route import DIRECT, Gateways
+from hetertrain_core.protocol.messages import CELL_NODES_MAX
 
 
 def route_of(sender: str, node: str) -> str:

@@ -18,9 +18,9 @@ from math import inf
 
 from pydantic import TypeAdapter
 
-from hetertrain.core.results.sample import PLACES, Sample, distance, place_of
-from hetertrain.wire.evaluation import WATCHED_MAX, EvaluationPlan, SampledPlan
 from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, SPACING_SECONDS_MAX, Rounds
+from hetertrain_core.evaluation.messages import WATCHED_MAX, EvaluationPlan, SampledPlan
+from hetertrain_core.evaluation.sample import PLACES, Sample, distance, place_of
 
 SAMPLE_NODES = 64
 MAJORITY_SECONDS = 3 * 3600.0

@@ -16,11 +16,11 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
 from math import inf
 
-from hetertrain.core.results.evaluation import Headline, Result
-from hetertrain.core.results.outliers import Evidence, compare
 from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, ROSTER_SECONDS, Entry
 from hetertrain_cloud.evaluation.routes import Routes
 from hetertrain_cloud.store.suspects import Suspect
+from hetertrain_core.evaluation.evaluation import Headline, Result
+from hetertrain_core.evaluation.outliers import Evidence, compare
 
 IN_A_ROW = 2
 SPAN_UPDATES, LEARNT_SHARE = 3, 0.05

@@ -1,8 +1,9 @@
 """How much a job's mean vehicle trains and evaluates on each day.
 
-A simulation of every message takes hours for a large fleet. Here the rules of ``core.algorithm``
-give rates, which are integrated over the fleet's ``presence``. ``bench fidelity`` compares the
-result with full simulations. No loss is computed, so the training until a plateau is an input.
+A simulation of every message takes hours for a large fleet. Here the rules of
+``learning.algorithm`` give rates, which are integrated over the fleet's ``presence``. ``bench
+fidelity`` compares the result with full simulations. No loss is computed, so the training until a
+plateau is an input.
 """
 
 from __future__ import annotations
@@ -10,15 +11,15 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from math import inf
 
-from hetertrain.core import algorithm
-from hetertrain.core.pacing.budget import EVALUATION_SHARE
-from hetertrain.core.pacing.period import UPDATES_PER_SECOND
-from hetertrain.core.recipe import HOUR, RECIPE
 from hetertrain_cloud.evaluation.rounds import spacing_seconds
 from hetertrain_cloud.evaluation.sampling import round_share
 from hetertrain_cloud.forecast.presence import Presence
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, Schedule
-from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.schemas.options.job_options import JobOptions
+from hetertrain_core.aggregation.pacing.budget import EVALUATION_SHARE
+from hetertrain_core.aggregation.pacing.period import UPDATES_PER_SECOND
+from hetertrain_core.learning import algorithm
+from hetertrain_core.learning.recipe import HOUR, RECIPE
 
 RULES, STOPPING = RECIPE.schedule, RECIPE.stopping
 LEARNING_STEPS_MAX = RULES.turn_steps_max // 2

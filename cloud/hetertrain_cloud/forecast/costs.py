@@ -10,12 +10,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import astuple, dataclass, replace
 from math import inf
 
-from hetertrain.codec.planes import MODEL_VALUES_MIN
-from hetertrain.core.pacing.budget import CANDIDATES
-from hetertrain.core.pacing.turns import QUIET_SECONDS
-from hetertrain.text import many
-from hetertrain.text import size as size_text
-from hetertrain.wire.node.heartbeat import PACED_SECONDS_MAX
 from hetertrain_cloud.forecast.activity import (
     LEARNING_STEPS_MAX,
     RULES,
@@ -27,6 +21,12 @@ from hetertrain_cloud.forecast.activity import (
 )
 from hetertrain_cloud.forecast.presence import Presence
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
+from hetertrain_core.aggregation.pacing.budget import CANDIDATES
+from hetertrain_core.aggregation.pacing.turns import QUIET_SECONDS
+from hetertrain_core.base.text import many
+from hetertrain_core.base.text import size as size_text
+from hetertrain_core.codec.planes import MODEL_VALUES_MIN
+from hetertrain_core.link.uplink.heartbeat import PACED_SECONDS_MAX
 
 MONTHS = 6
 """A later month is the mean of these but the first. New data wakes a job about once a month, so a

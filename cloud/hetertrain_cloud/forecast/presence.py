@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hetertrain.core import algorithm
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, Schedule, plan_trips
+from hetertrain_core.learning import algorithm
 
 VEHICLES_MAX, TRIPS_MAX = 64, 4000
 TICK_SECONDS, SPELL_TICKS = 300.0, 24

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from hetertrain.errors import ControlError, HetertrainError
+from hetertrain_core.base.errors import ControlError, HetertrainError
 
 
 @contextmanager

@@ -12,19 +12,19 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from hetertrain.cli import Command
-from hetertrain.cli.table import build_table, stdout_console
-from hetertrain.cli.table import print_json as print_json
-from hetertrain.errors import ControlError, SettingsError
-from hetertrain.text import first_of, printable
+from hetertrain._cli import Command
+from hetertrain._cli.table import build_table, stdout_console
+from hetertrain._cli.table import print_json as print_json
 from hetertrain_cloud.client.parsing import as_sent, time_as_sent
 from hetertrain_cloud.client.request import Request, Route
+from hetertrain_cloud.operator.access.login import URL_VARIABLE, connect
+from hetertrain_cloud.operator.access.token_output import OUTPUT, check_output, hand_over
 from hetertrain_cloud.operator.answers import reading_answers
-from hetertrain_cloud.operator.login import URL_VARIABLE, connect
-from hetertrain_cloud.operator.token_output import OUTPUT, check_output, hand_over
 from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.schemas.pages import CountedPage, Page
 from hetertrain_cloud.text.description import State
+from hetertrain_core.base.errors import ControlError, SettingsError
+from hetertrain_core.base.text import first_of, printable
 
 LIST_PAGE, LIST_DEFAULT = 200, 1000
 ENTRIES_SHOWN = 20

@@ -10,17 +10,22 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hetertrain.acceptance import JOB_REFUSALS, TASK_REFUSALS, accept_option
-from hetertrain.cli import PARAMETERS, Command, KeyValues
-from hetertrain.cli.command import api_name
-from hetertrain.core.messages import Reason
-from hetertrain.storage.outputs import check_file
-from hetertrain.text import many, printable
+from hetertrain._cli import PARAMETERS, Command, KeyValues
+from hetertrain._cli.command import api_name
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.operator import calls, rows
+from hetertrain_cloud.operator.access.broker_definitions import BROKER_DEFINITIONS
+from hetertrain_cloud.operator.access.forget_command import FORGET
+from hetertrain_cloud.operator.access.login import (
+    add_health_arguments,
+    add_login_arguments,
+    read_password,
+    reauthenticated,
+    run_health,
+    run_login,
+)
 from hetertrain_cloud.operator.answers import reading_answers
-from hetertrain_cloud.operator.broker_definitions import BROKER_DEFINITIONS
 from hetertrain_cloud.operator.calls import (
     argument,
     call,
@@ -31,18 +36,12 @@ from hetertrain_cloud.operator.calls import (
     print_table,
     show,
 )
-from hetertrain_cloud.operator.forget_command import FORGET
-from hetertrain_cloud.operator.job_deletion import DELETE_COMMAND
-from hetertrain_cloud.operator.login import (
-    add_health_arguments,
-    add_login_arguments,
-    read_password,
-    reauthenticated,
-    run_health,
-    run_login,
-)
-from hetertrain_cloud.operator.new_task import NEW
-from hetertrain_cloud.operator.publisher_commands import (
+from hetertrain_cloud.operator.jobs.job_deletion import DELETE_COMMAND
+from hetertrain_cloud.operator.jobs.scaling import SCALING
+from hetertrain_cloud.operator.jobs.tracking import run_track
+from hetertrain_cloud.operator.new.new_task import NEW
+from hetertrain_cloud.operator.queries.query_commands import BOUNDS, QUESTION_COMMANDS
+from hetertrain_cloud.operator.releases.publisher_commands import (
     add_publisher,
     add_revoke_arguments,
     add_url,
@@ -53,20 +52,21 @@ from hetertrain_cloud.operator.publisher_commands import (
     run_list,
     run_revoke,
 )
-from hetertrain_cloud.operator.question_commands import BOUNDS, QUESTION_COMMANDS
-from hetertrain_cloud.operator.release_commands import PUBLISHER, RELEASE_COMMANDS
-from hetertrain_cloud.operator.scaling import SCALING
+from hetertrain_cloud.operator.releases.release_commands import PUBLISHER, RELEASE_COMMANDS
 from hetertrain_cloud.operator.summaries import (
     node_note,
     show_job,
     show_node,
     show_version,
 )
-from hetertrain_cloud.operator.tracking import run_track
 from hetertrain_cloud.operator.transport import Client
+from hetertrain_core.base.acceptance import JOB_REFUSALS, TASK_REFUSALS, accept_option
+from hetertrain_core.base.text import many, printable
+from hetertrain_core.protocol.messages import Reason
+from hetertrain_core.storage.outputs import check_file
 
 if TYPE_CHECKING:
-    from hetertrain_cloud.schemas.claims import ClaimMade
+    from hetertrain_cloud.schemas.enrolment_tokens import ClaimMade
     from hetertrain_cloud.schemas.nodes import LogTail
     from hetertrain_cloud.schemas.system import AlertShown
 
@@ -82,19 +82,19 @@ def _log_in(a: argparse.Namespace) -> int:
 
 
 def _create_job(client: Client, a: argparse.Namespace) -> None:
-    from hetertrain_cloud.operator.job_requests import create_job
+    from hetertrain_cloud.operator.jobs.job_requests import create_job
 
     show_job(a, *create_job(client, a))
 
 
 def _change_job(client: Client, a: argparse.Namespace) -> None:
-    from hetertrain_cloud.operator.job_requests import change_job
+    from hetertrain_cloud.operator.jobs.job_requests import change_job
 
     show_job(a, *change_job(client, a))
 
 
 def _package_job(a: argparse.Namespace) -> int:
-    from hetertrain_cloud.operator.job_package import write_job
+    from hetertrain_cloud.operator.jobs.job_package import write_job
 
     write_job(a)
     return 0
@@ -186,7 +186,7 @@ def _change_user(client: Client, a: argparse.Namespace) -> None:
 
 
 def _checked_token(client: Client, made: ClaimMade) -> ClaimMade:
-    from hetertrain_cloud.operator.enrolment_token import checked_token
+    from hetertrain_cloud.operator.access.enrolment_token import checked_token
 
     return checked_token(client, made)
 

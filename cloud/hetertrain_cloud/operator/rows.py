@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from hetertrain.core.software import OLDEST_SUPPORTED, OUTDATED
-from hetertrain.labels import label
 from hetertrain_cloud.operator.calls import Row
 from hetertrain_cloud.operator.summaries import (
     evaluation_state,
@@ -15,21 +13,23 @@ from hetertrain_cloud.operator.summaries import (
 from hetertrain_cloud.text import (
     audit_text,
     depot_text,
-    field_text,
     figure_text,
     job_text,
     node_text,
-    question_text,
+    production_text,
+    query_text,
     release_text,
 )
 from hetertrain_cloud.text.description import counts
+from hetertrain_cloud.text.labels import label
+from hetertrain_core.protocol.software import OLDEST_SUPPORTED, OUTDATED
 
 if TYPE_CHECKING:
-    from hetertrain_cloud.schemas.claims import ClaimShown
+    from hetertrain_cloud.schemas.enrolment_tokens import ClaimShown
     from hetertrain_cloud.schemas.fleet import CellShown, GatewayShown
     from hetertrain_cloud.schemas.jobs import JobShown, RefusalShown
     from hetertrain_cloud.schemas.nodes import NodeShown
-    from hetertrain_cloud.schemas.questions import QuestionListed
+    from hetertrain_cloud.schemas.queries import QuestionListed
     from hetertrain_cloud.schemas.releases import ReleaseShown, VehicleShown
     from hetertrain_cloud.schemas.system import Entry, SupervisorShown
     from hetertrain_cloud.schemas.users import TokenShown, UserShown
@@ -187,10 +187,12 @@ def release_row(release: ReleaseShown) -> Row:
     """Return a row of ``release list``."""
     field = release.field
     in_field = (
-        f"{field_text.brief(field)}, {field_text.state(field.state)}" if field.vehicles else None
+        f"{production_text.brief(field)}, {production_text.state(field.state)}"
+        if field.vehicles
+        else None
     )
     if field.shortfall and field.state != "decayed":
-        in_field = f"{field_text.brief(field)}, underperforms".removeprefix(", ")
+        in_field = f"{production_text.brief(field)}, underperforms".removeprefix(", ")
     return {
         "name": release.name,
         "version": release.version,
@@ -214,7 +216,7 @@ def vehicle_row(vehicle: VehicleShown) -> Row:
         "result": release_text.verdict(vehicle),
         "disagreement?": release_text.vehicle_disagreement(vehicle) or None,
         "ratio?": release_text.vehicle_ratio(vehicle) or None,
-        "production error?": vehicle.recent and field_text.value_text(vehicle.recent.value),
+        "production error?": vehicle.recent and production_text.value_text(vehicle.recent.value),
         "reports": vehicle.reports,
         "metrics*": _metric_texts(vehicle),
         "detail": vehicle.why,
@@ -226,10 +228,10 @@ def question_row(question: QuestionListed) -> Row:
     asked = question.evaluation
     return {
         "name": question.name,
-        "state": question_text.state(question),
+        "state": query_text.state(question),
         "subject": f"version {asked.version} of {asked.job}" if asked else question.file,
         "columns": [column.name for column in question.columns],
-        "epsilon": question_text.epsilon(question),
+        "epsilon": query_text.epsilon(question),
         "key holder": question.key_holder,
         "answered": question.answered,
         "refused": question.refused,

@@ -10,26 +10,26 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel
 
-from hetertrain.labels import label
-from hetertrain.ota.lifecycle import OFFERED, Phase
-from hetertrain.text import many, printable
 from hetertrain_cloud.client.parsing import as_sent
+from hetertrain_cloud.decisions.lifecycle import OFFERED, Phase
 from hetertrain_cloud.operator.answers import required
 from hetertrain_cloud.operator.calls import print_json, show
 from hetertrain_cloud.text import (
     depot_text,
-    field_text,
     figure_text,
     job_text,
     node_text,
+    production_text,
     release_text,
 )
 from hetertrain_cloud.text.comparison_text import released_models
 from hetertrain_cloud.text.description import Line, counts, listed, pairs
 from hetertrain_cloud.text.input_text import input_facts
 from hetertrain_cloud.text.job_text import coverage_text, has_poor_coverage
+from hetertrain_cloud.text.labels import label
 from hetertrain_cloud.text.recording_text import recording_rows, span_facts
 from hetertrain_cloud.text.split_text import split_lines, why_yielding
+from hetertrain_core.base.text import many, printable
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.evaluations import OutlierShown
@@ -295,7 +295,9 @@ def show_release(a: argparse.Namespace, release: ReleaseStory, *, has_warned: bo
         Phase.FAILED: "job list" if release.is_job_deleted else f"job status {release.job}",
     }
     if state == Phase.UNSIGNED:
-        from hetertrain_cloud.operator.release_terms import Terms  # Too slow for other commands.
+        from hetertrain_cloud.operator.releases.release_terms import (
+            Terms,  # Too slow for other commands.
+        )
 
         steps[state] = Terms.shown(release).command
     if state == Phase.SHADOW and release_text.is_convincing(required(release.shadow)):
@@ -316,10 +318,10 @@ def _release_lines(release: ReleaseStory, warnings: Iterable[str]) -> Iterator[L
     yield "Confirmed", release_text.confirmation(release)
     if release.state in OFFERED:
         if field.vehicles or field.state == "decayed" or release.state == Phase.COMPLETE:
-            yield "Production", field_text.summary(field)
+            yield "Production", production_text.summary(field)
             yield from (("", note) for note in release_text.production_notes(release))
-        yield "Warning", field_text.shortfall(field)
-        yield "Outliers", field_text.outliers(field)
+        yield "Warning", production_text.shortfall(field)
+        yield "Outliers", production_text.outliers(field)
         yield "Still in use", field.kept
     yield from _comparison_lines(release.shadow, "shadow")
     yield from _comparison_lines(release.canary, "canary", release_text.canary_notes(release))

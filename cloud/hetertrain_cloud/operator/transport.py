@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
-from hetertrain.lean_imports import unbuilt_models
+from hetertrain_core.base.lean_imports import unbuilt_models
 
 if TYPE_CHECKING:
-    from hetertrain.identity.control import ControlClient
     from hetertrain_cloud.client.request import Request
+    from hetertrain_core.identity.control import ControlClient
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,8 +6,8 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field
 
-from hetertrain.acceptance import RELEASE_REFUSALS
 from hetertrain_cloud.schemas.fields import Body
+from hetertrain_core.base.acceptance import RELEASE_REFUSALS
 
 
 def _known(codes: list[str]) -> list[str]:

@@ -7,10 +7,10 @@ from typing import Literal
 
 from pydantic import Field
 
-from hetertrain.core.results.comparison import Method
-from hetertrain.core.results.evaluation import NAMED_MAX
-from hetertrain.privacy.estimates import MetricFigures
+from hetertrain_cloud.decisions.private_estimates import MetricFigures
 from hetertrain_cloud.schemas.fields import Body
+from hetertrain_core.evaluation.comparison import Method
+from hetertrain_core.evaluation.evaluation import NAMED_MAX
 
 
 class HeadlineShown(Body):

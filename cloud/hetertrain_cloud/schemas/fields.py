@@ -18,8 +18,8 @@ from pydantic import (
     WrapValidator,
 )
 
-from hetertrain.core.messages import NAME_PATTERN
-from hetertrain.core.rules.recording import SIGNAL_PATTERN
+from hetertrain_core.protocol.messages import NAME_PATTERN
+from hetertrain_core.protocol.rules.recording import SIGNAL_PATTERN
 
 EnrolmentState = Literal["pending", "active", "revoked", "decommissioned"]
 

@@ -7,9 +7,9 @@ from typing import Literal
 
 from pydantic import Field
 
-from hetertrain.identity.check_in import GatewayFigures
 from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_cloud.schemas.fields import Body, EnrolmentState
+from hetertrain_core.identity.check_in import GatewayFigures
 
 SILENCE = timedelta(seconds=30)
 """A cell that has not checked in for so long counts as down."""

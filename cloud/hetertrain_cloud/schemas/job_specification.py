@@ -6,14 +6,14 @@ from typing import Annotated
 
 from pydantic import AfterValidator, ConfigDict, Field, model_validator
 
-from hetertrain.core.messages import NAME_PATTERN, MetricName
-from hetertrain.core.results.metrics import METRICS_MAX
-from hetertrain.core.rules.eligibility import RULE_CHARACTERS_MAX, RULES_MAX, check_rules
-from hetertrain.privacy.statistics import BOUND_MAX, Bound
-from hetertrain_cloud.option_kinds import Applies, Section, option
-from hetertrain_cloud.options import TASK_PATTERN, JobOptions, TaskReference
-from hetertrain_cloud.record_options import RecordOptions
 from hetertrain_cloud.schemas.fields import WORDS, like
+from hetertrain_cloud.schemas.options.job_options import TASK_PATTERN, JobOptions, TaskReference
+from hetertrain_cloud.schemas.options.option_kinds import Applies, Section, option
+from hetertrain_cloud.schemas.options.record_options import RecordOptions
+from hetertrain_core.learning.metrics import METRICS_MAX
+from hetertrain_core.privacy.statistics import BOUND_MAX, Bound
+from hetertrain_core.protocol.messages import NAME_PATTERN, MetricName
+from hetertrain_core.protocol.rules.eligibility import RULE_CHARACTERS_MAX, RULES_MAX, check_rules
 
 WORDS[f"^{TASK_PATTERN}$"] = "module:Class, such as fleet.task:Traffic"
 Rules = Annotated[

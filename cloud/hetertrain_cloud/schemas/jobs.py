@@ -7,9 +7,6 @@ from typing import Any, Literal
 
 from pydantic import ConfigDict, Field
 
-from hetertrain.core.results.evaluation import NAMED_MAX
-from hetertrain.signals.declaration import SignalInput
-from hetertrain_cloud.record_options import RecordingSpan, RecordOptions
 from hetertrain_cloud.schemas.coverage import Cause, Coverage
 from hetertrain_cloud.schemas.depots import DepotOfJob
 from hetertrain_cloud.schemas.evaluations import (
@@ -22,7 +19,10 @@ from hetertrain_cloud.schemas.evaluations import (
 )
 from hetertrain_cloud.schemas.fields import Body
 from hetertrain_cloud.schemas.job_specification import JobSpecification
+from hetertrain_cloud.schemas.options.record_options import RecordingSpan, RecordOptions
 from hetertrain_cloud.schemas.pages import CountedPage, Page
+from hetertrain_core.evaluation.evaluation import NAMED_MAX
+from hetertrain_core.protocol.signals.declaration import SignalInput
 
 REASONS_MAX = 8
 

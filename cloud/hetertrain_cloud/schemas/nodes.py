@@ -7,10 +7,10 @@ from typing import Literal
 
 from pydantic import Field
 
-from hetertrain.identity.key_store import KeyStore
-from hetertrain.wire.inventory import Machine
 from hetertrain_cloud.schemas.fields import Body, EnrolmentState, Role
 from hetertrain_cloud.schemas.pages import CountedPage
+from hetertrain_core.identity.key_store import KeyStore
+from hetertrain_core.protocol.exchanges.inventory import Machine
 
 CheckState = Literal["ok", "failing", "waiting", "unknown"]
 VERSIONS_MAX = 100

@@ -7,17 +7,17 @@ from typing import Any
 
 from pydantic import Field
 
-from hetertrain.ota.file_figures import Measurement
-from hetertrain.signals.declaration import SignalInput
-from hetertrain_cloud.record_options import RecordingSpan
+from hetertrain._export.file_figures import Measurement
 from hetertrain_cloud.schemas.acceptance import Accepted
 from hetertrain_cloud.schemas.coverage import Coverage
 from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_cloud.schemas.evaluations import EvaluationShown, HeadlineShown
-from hetertrain_cloud.schemas.field import FieldSampleShown, FieldStatus
 from hetertrain_cloud.schemas.fields import Body
 from hetertrain_cloud.schemas.jobs import PrivacyShown
+from hetertrain_cloud.schemas.options.record_options import RecordingSpan
+from hetertrain_cloud.schemas.production_error import FieldSampleShown, FieldStatus
 from hetertrain_cloud.schemas.shadows import ShadowStatus, VehicleComparison
+from hetertrain_core.protocol.signals.declaration import SignalInput
 
 VERSIONS_COUNTED = 500
 """Of these, up to the released one, contributors' shares are counted."""

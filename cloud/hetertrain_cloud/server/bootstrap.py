@@ -7,12 +7,12 @@ from pathlib import Path
 
 from sqlalchemy import select
 
-from hetertrain.config import read_text
-from hetertrain.errors import SettingsError
-from hetertrain.identity.security import write_private
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import User
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_core.base.config import read_text
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.identity.security import write_private
 
 BOOTSTRAP_FILE = "bootstrap-token"
 CHARACTERS_MIN, CHARACTERS_MAX = 16, 128

@@ -12,11 +12,11 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hetertrain.errors import HetertrainError
-from hetertrain.lean_imports import hidden
-from hetertrain.logging import capture_libraries, configure, get_logger
-from hetertrain.service import end_with_parent
-from hetertrain.startup import large_imports
+from hetertrain_core.base.errors import HetertrainError
+from hetertrain_core.base.lean_imports import hidden
+from hetertrain_core.base.logging import capture_libraries, configure, get_logger
+from hetertrain_core.base.startup import large_imports
+from hetertrain_core.link.service import end_with_parent
 
 if TYPE_CHECKING:
     from hetertrain_cloud.control.settings import CloudSettings
@@ -71,16 +71,16 @@ def frozen_tensors(
     Raises:
         StoreError: its package cannot be fetched now; the supervisor tries again.
     """
+    from hetertrain_cloud.control.jobs.suitability import examine_job
     from hetertrain_cloud.control.stored_package import StoredPackage
-    from hetertrain_cloud.suitability import examine_job
 
     def package() -> StoredPackage | None:
         if job.package is None:
             return None
         file = None
         if cloud.store_url is not None:
-            from hetertrain_cloud.control.shared.objects import CONTROL, BucketStore
-            from hetertrain_cloud.control.shared.opening import open_objects
+            from hetertrain_cloud.control.bucket.objects import CONTROL, BucketStore
+            from hetertrain_cloud.control.bucket.opening import open_objects
 
             objects = open_objects(cloud, cloud.open_database())
             assert objects is not None, "there is a store"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from ipaddress import ip_address
 
-from hetertrain.transport.mosquitto import local_host
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_core.transport.brokers.mosquitto import local_host
 
 
 def console_url(settings: CloudSettings, port: int) -> str:

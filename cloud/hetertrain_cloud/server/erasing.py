@@ -9,17 +9,17 @@ from pathlib import Path
 
 from sqlalchemy import func, select, update
 
-from hetertrain.errors import StoreError
-from hetertrain.logging import get_logger
-from hetertrain.storage.database import own_directory
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.broker.acl_access import AclAccess
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import ForgottenNode
 from hetertrain_cloud.control.operations import forgetting
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.store.erasure import compact, erase_history
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.storage.database import own_directory
 
 RETRY_SECONDS = 300.0
 """After a failure: each attempt restarts an aggregator, or keeps the API's writers waiting."""

@@ -11,22 +11,22 @@ from typing import NamedTuple
 
 from sqlalchemy import select
 
-from hetertrain.core.exclusions import Exclusions
-from hetertrain_cloud.control.cells import known_gateways
 from hetertrain_cloud.control.coverage.tally import Tally
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import AuditHead, Job, ListOfCells
-from hetertrain_cloud.control.ota.released_versions import released_versions
-from hetertrain_cloud.control.ota.speakers import expelled_gateways
-from hetertrain_cloud.control.training.exclusion import exclusions_of
-from hetertrain_cloud.control.training.groups import group_places
+from hetertrain_cloud.control.jobs.exclusion import exclusions_of
+from hetertrain_cloud.control.jobs.groups import group_places
+from hetertrain_cloud.control.releases.released_versions import released_versions
+from hetertrain_cloud.control.releases.speakers import expelled_gateways
+from hetertrain_cloud.control.shards import known_gateways
+from hetertrain_cloud.decisions.usual_route import Gateways
 from hetertrain_cloud.evaluation.groups_file import write_groups
 from hetertrain_cloud.evaluation.sampling import GroupPlaces
 from hetertrain_cloud.store.exclusions_file import write_exclusions
 from hetertrain_cloud.store.gateways_file import write_gateways
 from hetertrain_cloud.store.released_file import ReleasedVersions, write_released
 from hetertrain_cloud.store.survivors import write_block
-from hetertrain_cloud.usual_route import Gateways
+from hetertrain_core.protocol.exclusions import Exclusions
 
 CORE_SHARE = 0.02
 """While a large fleet enrols, reading it for a job takes at most this share of a core."""

@@ -20,44 +20,44 @@ from pathlib import Path
 import uvicorn
 from fastapi import FastAPI
 
-from hetertrain.core.frames import pack
-from hetertrain.errors import HetertrainError, TransportError
-from hetertrain.identity.security import Signer, Verifier
-from hetertrain.logging import get_logger
-from hetertrain.ota.sandbox import kernel_refusal
-from hetertrain.transport import mqtt
-from hetertrain.transport.http_server import BOUNDED
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
-from hetertrain.wire.reports import LogRequest
-from hetertrain.wire.signing import signed
+from hetertrain._sandbox.sandbox import kernel_refusal
 from hetertrain_cloud.console import mount_console
+from hetertrain_cloud.control.access.pki.authority import CERTIFICATE_FILE, write_server
+from hetertrain_cloud.control.access.pki.shared_authority import open_authority
+from hetertrain_cloud.control.access.sso import rechecks
+from hetertrain_cloud.control.access.sso.relying_party import RelyingParty
 from hetertrain_cloud.control.api.app import build_app
 from hetertrain_cloud.control.broker.access import CONTROL, WATCHED, WATCHED_EXTERNALLY
 from hetertrain_cloud.control.broker.acl_access import AclAccess
 from hetertrain_cloud.control.broker.dynamic_security import RESPONSE_TOPIC, DynamicSecurity
+from hetertrain_cloud.control.bucket.opening import open_objects
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.nodes.node_logs import NodeLogs
-from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE, write_server
-from hetertrain_cloud.control.pki.shared_authority import open_authority
 from hetertrain_cloud.control.plane import Advertised, ControlPlane
 from hetertrain_cloud.control.replicas.shared_limits import SharedLimiter
 from hetertrain_cloud.control.settings import CloudSettings, split_hosts
-from hetertrain_cloud.control.shared.opening import open_objects
-from hetertrain_cloud.control.sso import rechecks
-from hetertrain_cloud.control.sso.relying_party import RelyingParty
 from hetertrain_cloud.control.upkeep.own_certificates import (
     broker_watches,
     certificate_files,
 )
+from hetertrain_cloud.http_server import BOUNDED
 from hetertrain_cloud.server import bootstrap
-from hetertrain_cloud.server.asker import Asker
 from hetertrain_cloud.server.console_address import console_url
-from hetertrain_cloud.server.election import Election
-from hetertrain_cloud.server.leader_link import LeaderLink
-from hetertrain_cloud.server.listener import Listener
-from hetertrain_cloud.server.returned_orders import ReturnedOrders
-from hetertrain_cloud.server.upkeep import Reconciler
+from hetertrain_cloud.server.leader.asker import Asker
+from hetertrain_cloud.server.leader.election import Election
+from hetertrain_cloud.server.leader.leader_link import LeaderLink
+from hetertrain_cloud.server.leader.listener import Listener
+from hetertrain_cloud.server.leader.returned_orders import ReturnedOrders
+from hetertrain_cloud.server.leader.upkeep import Reconciler
+from hetertrain_core.base.errors import HetertrainError, TransportError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.identity.security import Signer, Verifier
+from hetertrain_core.identity.signing import signed
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.reports import LogRequest
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.transport import mqtt
 
 SHUTDOWN_SECONDS = 3
 LOOK_SECONDS, BROKER_PATIENCE_SECONDS = 0.2, 10.0

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from hetertrain.child_process import ChildProcess, Function
-from hetertrain.errors import HetertrainError
-from hetertrain.logging import get_logger
 from hetertrain_cloud.store.checkpoints import FINAL_DUE_FILE
+from hetertrain_core.base.child_process import ChildProcess, Function
+from hetertrain_core.base.errors import HetertrainError
+from hetertrain_core.base.logging import get_logger
 
 END_SECONDS = 60.0
 """An aggregator has this long to write what is left before it is killed."""

@@ -20,38 +20,19 @@ from pydantic import ValidationError
 from sqlalchemy import select
 from sqlalchemy.exc import SQLAlchemyError
 
-from hetertrain.child_process import ChildProcess, Function
-from hetertrain.errors import (
-    HetertrainError,
-    LayoutError,
-    PrivacyError,
-    SettingsError,
-    StoreError,
-    TaskError,
-)
-from hetertrain.identity.security import utc_now
-from hetertrain.logging import get_logger
-from hetertrain.logging import options as log_options
-from hetertrain.service import Mailbox, Stop
-from hetertrain.storage.database import own_directory
-from hetertrain.storage.modes import close_folder
-from hetertrain.transport.broker import EmbeddedBroker
-from hetertrain.transport.probes import ProbeServer
 from hetertrain_cloud.aggregator.job_folder import prepare_histories
 from hetertrain_cloud.backup.resume import check_complete, take_up
 from hetertrain_cloud.cluster.handover import INITIAL_FILE
 from hetertrain_cloud.cluster.member import Member
+from hetertrain_cloud.control.access.pki.authority import CERTIFICATE_FILE, Authority, write_own
+from hetertrain_cloud.control.access.pki.shared_authority import bind, open_authority
 from hetertrain_cloud.control.broker.access import AGGREGATOR
+from hetertrain_cloud.control.bucket.opening import check_store, open_objects
+from hetertrain_cloud.control.bucket.placement import is_to_run
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.readiness import DatabaseProbe
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.nodes.parked import parked_nodes
-from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE, Authority, write_own
-from hetertrain_cloud.control.pki.shared_authority import bind, open_authority
-from hetertrain_cloud.control.settings import EMBEDDED_FOLDER, CloudSettings
-from hetertrain_cloud.control.shared.opening import check_store, open_objects
-from hetertrain_cloud.control.shared.placement import is_to_run
-from hetertrain_cloud.control.training.jobs import (
+from hetertrain_cloud.control.jobs.jobs import (
     JobSpecification,
     clean_up,
     delete_folder,
@@ -59,18 +40,37 @@ from hetertrain_cloud.control.training.jobs import (
     note_change,
     was_deleted,
 )
-from hetertrain_cloud.control.training.models import order_rollback
-from hetertrain_cloud.control.training.parameters import runs_task
-from hetertrain_cloud.option_kinds import Applies, names_of
-from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.control.jobs.models import order_rollback
+from hetertrain_cloud.control.jobs.parameters import runs_task
+from hetertrain_cloud.control.nodes.parked import parked_nodes
+from hetertrain_cloud.control.settings import EMBEDDED_FOLDER, CloudSettings
+from hetertrain_cloud.schemas.options.job_options import JobOptions
+from hetertrain_cloud.schemas.options.option_kinds import Applies, names_of
 from hetertrain_cloud.server import bootstrap
 from hetertrain_cloud.server.children import run_aggregator, run_child, run_control, run_files
 from hetertrain_cloud.server.erasing import JobEraser
 from hetertrain_cloud.server.exclusions import ExclusionsWriter
 from hetertrain_cloud.server.mosquitto import ManagedMosquitto
 from hetertrain_cloud.server.stopping import END_SECONDS, JobStop
-from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.history import JobHistory, noted_newest
+from hetertrain_cloud.store.records.code_record import code_at
+from hetertrain_core.base.child_process import ChildProcess, Function
+from hetertrain_core.base.errors import (
+    HetertrainError,
+    LayoutError,
+    PrivacyError,
+    SettingsError,
+    StoreError,
+    TaskError,
+)
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.base.logging import options as log_options
+from hetertrain_core.identity.security import utc_now
+from hetertrain_core.link.service import Mailbox, Stop
+from hetertrain_core.storage.database import own_directory
+from hetertrain_core.storage.modes import close_folder
+from hetertrain_core.transport.brokers.broker import EmbeddedBroker
+from hetertrain_core.transport.http.probes import ProbeServer
 
 LOOK_SECONDS = 0.5
 RENEWAL_SECONDS = 30.0

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from hetertrain.core.results.evaluation import Headline, Result, is_better
-from hetertrain_cloud.store.code_record import code_at, is_untrained
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.records.code_record import code_at, is_untrained
+from hetertrain_core.evaluation.evaluation import Headline, Result, is_better
 
 
 def choose_again(history: JobHistory, headline: Headline, kept: Iterable[int]) -> int | None:

@@ -20,9 +20,9 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, model_validator
 
-from hetertrain.config import Settings, read_text
-from hetertrain.errors import SettingsError, StoreError, install_advice
-from hetertrain.transport.http_proxy import is_exempt
+from hetertrain_core.base.config import Settings, read_text
+from hetertrain_core.base.errors import SettingsError, StoreError, install_advice
+from hetertrain_core.transport.http.http_proxy import is_exempt
 
 CONNECT_SECONDS, READ_SECONDS = 5, 15
 """Of each attempt: to connect, and for each read or write of the socket."""

@@ -20,17 +20,17 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.strategies import State
-from hetertrain.errors import FormatError, LayoutError, StoreError
-from hetertrain.logging import get_logger
-from hetertrain.storage.database import store_errors
-from hetertrain.storage.files import write_whole
-from hetertrain.upgrade.formats import MODEL_FORMAT, OLD_MODEL_FORMAT, check_model
-from hetertrain.upgrade.old_models import old_digest
+from hetertrain_cloud.store.old_models import old_digest
 from hetertrain_cloud.store.strategy_state import read_state, write_state
 from hetertrain_cloud.store.tensor_file import tensor_file
+from hetertrain_core.base.errors import FormatError, LayoutError, StoreError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.learning.strategies import State
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.storage.database import store_errors
+from hetertrain_core.storage.files import write_whole
+from hetertrain_core.storage.upgrade.formats import MODEL_FORMAT, OLD_MODEL_FORMAT, check_model
 
 KEPT = 3
 OLDER = "older"

@@ -15,17 +15,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from hetertrain.errors import StoreError
-from hetertrain.logging import get_logger
-from hetertrain.storage.database import (
-    PAGE_BYTES,
-    log_of,
-    open_database,
-    shorten_log,
-    store_errors,
-)
-from hetertrain.storage.notes import seal, unseal
-from hetertrain.storage.store import FILE, LOG_BYTES
 from hetertrain_cloud.store.history import (
     ALIAS_PREFIX,
     GROUPS_FILE,
@@ -34,6 +23,17 @@ from hetertrain_cloud.store.history import (
     RESTORED_FILE,
 )
 from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, SUSPECTS_NOTE
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.storage.database import (
+    PAGE_BYTES,
+    log_of,
+    open_database,
+    shorten_log,
+    store_errors,
+)
+from hetertrain_core.storage.notes import seal, unseal
+from hetertrain_core.storage.store import FILE, LOG_BYTES
 
 ERASED = "erased"
 """Stands for a text that the vehicle has sent."""

@@ -9,9 +9,9 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from hetertrain.core.exclusions import Exclusions
-from hetertrain.errors import StoreError
-from hetertrain.storage.files import write_whole
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.protocol.exclusions import Exclusions
+from hetertrain_core.storage.files import write_whole
 
 EXCLUSIONS_FILE = "exclusions.json"
 _EXCLUSIONS = TypeAdapter(Exclusions)

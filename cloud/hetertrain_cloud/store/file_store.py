@@ -1,6 +1,6 @@
 """The interface through which the control plane reaches models, packages and release files.
 
-``FolderStore`` is the backend of one machine; ``control.shared.objects`` has the one for S3.
+``FolderStore`` is the backend of one machine; ``bucket.objects`` has the one for S3.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from hetertrain.storage.database import store_errors
-from hetertrain.storage.files import sync
-from hetertrain.storage.stored_files import damaged_files
+from hetertrain_core.storage.database import store_errors
+from hetertrain_core.storage.files import sync
+from hetertrain_core.storage.stored_files import damaged_files
 
 
 class FileStore(Protocol):

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from hetertrain.storage.files import write_whole
+from hetertrain_cloud.decisions.usual_route import Gateways
 from hetertrain_cloud.store.exclusions_file import FileFollower
-from hetertrain_cloud.usual_route import Gateways
+from hetertrain_core.storage.files import write_whole
 
 GATEWAYS_FILE = "gateways.json"
 _GATEWAYS = TypeAdapter(Gateways)

@@ -24,19 +24,19 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from hetertrain.core.aggregation.new_version import NewVersion
-from hetertrain.core.results.evaluation import Headline, Result
-from hetertrain.core.results.metrics import statistics_of, with_statistics
-from hetertrain.core.results.names import direction_of
-from hetertrain.core.results.outliers import Probed
-from hetertrain.errors import StoreError
-from hetertrain.logging import get_logger
-from hetertrain.storage.database import read_database, store_errors
-from hetertrain.storage.notes import seal, unseal
-from hetertrain.storage.store import FILE, Store
-from hetertrain.storage.store import LADDER as COMMON_LADDER
-from hetertrain_cloud.store.evaluation_record import Record, Source
-from hetertrain_cloud.store.headline_record import NotedHeadline, read_headline
+from hetertrain_cloud.store.new_version import NewVersion
+from hetertrain_cloud.store.records.evaluation_record import Record, Source
+from hetertrain_cloud.store.records.headline_record import NotedHeadline, read_headline
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.evaluation.evaluation import Headline, Result
+from hetertrain_core.evaluation.names import direction_of
+from hetertrain_core.evaluation.outliers import Probed
+from hetertrain_core.learning.metrics import statistics_of, with_statistics
+from hetertrain_core.storage.database import read_database, store_errors
+from hetertrain_core.storage.notes import seal, unseal
+from hetertrain_core.storage.store import FILE, Store
+from hetertrain_core.storage.store import LADDER as COMMON_LADDER
 
 _EVALUATIONS = """
 CREATE TABLE evaluations (version INTEGER, source TEXT, record TEXT, PRIMARY KEY (source, version));
@@ -219,7 +219,7 @@ class JobHistory:
     Every method raises ``HistoryError`` if it cannot be read. Whoever goes through all jobs catches
     that for each, because one job's damaged file must not hide the others.
 
-    ``control.shared.history`` runs the same queries on PostgreSQL, so they use only SQL that both
+    ``bucket.history`` runs the same queries on PostgreSQL, so they use only SQL that both
     dialects accept, with ``:name`` for a parameter and ``$table`` for this job's rows of a table.
     """
 

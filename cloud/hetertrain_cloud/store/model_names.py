@@ -9,10 +9,10 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 
-from hetertrain.ota import interface
-from hetertrain.ota.release import Manifest
-from hetertrain.task.names import NAMES_KEY, Names
+from hetertrain._task.names import NAMES_KEY, Names
 from hetertrain_cloud.store.checkpoints import add_metadata
+from hetertrain_core.releases import interface
+from hetertrain_core.releases.release import Manifest
 
 
 def with_names(file: Path, names: Names, folder: Path) -> Path:

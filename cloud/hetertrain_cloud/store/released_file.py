@@ -9,8 +9,8 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from hetertrain.storage.files import write_whole
 from hetertrain_cloud.store.exclusions_file import FileFollower
+from hetertrain_core.storage.files import write_whole
 
 RELEASED_FILE = "released.json"
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from hetertrain.storage.full_disk import is_disk_full
+from hetertrain_core.storage.full_disk import is_disk_full
 
 RESERVE_FILE, RESERVE_BYTES = "disk-reserve", 8 << 20
 PART_BYTES = 64 << 10

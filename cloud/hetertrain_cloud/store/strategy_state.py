@@ -8,11 +8,11 @@ from pathlib import Path
 
 from safetensors.numpy import load_file
 
-from hetertrain.core.strategies import State
-from hetertrain.errors import StoreError
-from hetertrain.storage.files import write_whole
-from hetertrain.wire.transfer import content_digest
 from hetertrain_cloud.store.tensor_file import tensor_file
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.learning.strategies import State
+from hetertrain_core.protocol.transfer import content_digest
+from hetertrain_core.storage.files import write_whole
 
 
 def write_state(path: Path, state: State) -> str:

@@ -10,10 +10,10 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from hetertrain.core.results.evaluation import Headline, Result
-from hetertrain.core.results.names import direction_of
-from hetertrain.storage.files import write_whole
 from hetertrain_cloud.store.exclusions_file import FileFollower
+from hetertrain_core.evaluation.evaluation import Headline, Result
+from hetertrain_core.evaluation.names import direction_of
+from hetertrain_core.storage.files import write_whole
 
 LOST_SHARE_MAX = 0.1
 BLOCK_FILE = "stop_blocked.json"

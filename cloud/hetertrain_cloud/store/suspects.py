@@ -10,7 +10,7 @@ from typing import Literal
 
 from pydantic import TypeAdapter
 
-from hetertrain.core.results.outliers import Evidence
+from hetertrain_core.evaluation.outliers import Evidence
 
 SUSPECTS_NOTE, ROLLBACKS_NOTE = "suspects", "rollbacks"
 

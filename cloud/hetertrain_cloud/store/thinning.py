@@ -9,7 +9,7 @@ import json
 import sqlite3
 from collections.abc import Collection
 
-from hetertrain.storage.store import Store
+from hetertrain_core.storage.store import Store
 
 ROWS_MAX = 200_000
 """Of metrics, and of each source's evaluations. Half of it is never thinned."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hetertrain.labels import label
+from hetertrain_cloud.text.labels import label
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.system import Entry

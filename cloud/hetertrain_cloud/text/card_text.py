@@ -7,9 +7,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from hetertrain.labels import label
-from hetertrain.signals.declaration import SignalInput
-from hetertrain.text import many, printable, size
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.schemas.acceptance import Accepted
 from hetertrain_cloud.schemas.coverage import Coverage
@@ -17,6 +14,9 @@ from hetertrain_cloud.schemas.jobs import PrivacyShown
 from hetertrain_cloud.text import figure_text, release_text
 from hetertrain_cloud.text.input_text import input_facts
 from hetertrain_cloud.text.job_text import coverage_text
+from hetertrain_cloud.text.labels import label
+from hetertrain_core.base.text import many, printable, size
+from hetertrain_core.protocol.signals.declaration import SignalInput
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.releases import ReleaseStory
@@ -33,7 +33,7 @@ UNSIGNED = "These events came after the signature, or can change. They are the c
 
 
 def markdown(card: Row, release: ReleaseStory) -> str:
-    """Return the page for a card, as ``operator.card_command.card_of`` makes it of a release."""
+    """Return the page for a card, as ``releases.card_command.card_of`` makes it of a release."""
     return "\n\n".join(filter(None, _blocks(card, release))) + "\n"
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from hetertrain.core.results.comparison import Gain
-from hetertrain.text import many
+from hetertrain_core.base.text import many
+from hetertrain_core.evaluation.comparison import Gain
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.evaluations import ComparedShown

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from hetertrain.text import first_of, many
 from hetertrain_cloud.text import node_text
 from hetertrain_cloud.text.description import State, Tone
+from hetertrain_core.base.text import first_of, many
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.depots import DepotOfJob, DepotShown, UnconfirmedOrder

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from hetertrain.labels import label
+from hetertrain_cloud.text.labels import label
 
 Tone = Literal["good", "busy", "warning", "bad", "quiet", "away"]
 """How good a state is. ``quiet`` is at rest, and ``away`` is out of reach without a fault."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from hetertrain_cloud.text.question_text import SWAMPED, rounded
+from hetertrain_cloud.text.query_text import SWAMPED, rounded
 
 if TYPE_CHECKING:
-    from hetertrain.privacy.estimates import MetricFigures
-    from hetertrain_cloud.schemas.questions import EvaluationAsked
+    from hetertrain_cloud.decisions.private_estimates import MetricFigures
+    from hetertrain_cloud.schemas.queries import EvaluationAsked
 
 
 CAVEATS = (

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from hetertrain.core.results.metrics import EXAMPLES
-from hetertrain.text import delta_text, epsilon_text, many
-from hetertrain.text import size as size
+from hetertrain_core.base.text import delta_text, epsilon_text, many
+from hetertrain_core.base.text import size as size
+from hetertrain_core.learning.metrics import EXAMPLES
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.evaluations import EvaluationShown, HeadlineShown

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from hetertrain.signals.declaration import SignalInput
+    from hetertrain_core.protocol.signals.declaration import SignalInput
 
 
 def input_facts(declared: SignalInput | None) -> dict[str, str]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hetertrain.text import many
 from hetertrain_cloud.text.description import State, Tone
+from hetertrain_core.base.text import many
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.coverage import Coverage

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from hetertrain.labels import label
-from hetertrain.text import many, size
 from hetertrain_cloud.text.description import State, Tone
+from hetertrain_cloud.text.labels import label
+from hetertrain_core.base.text import many, size
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.fleet import GatewayShown

@@ -41,8 +41,10 @@ def parameter_values(given: Mapping[str, Any], schema: Mapping[str, Any] | None)
 
 def option_values(specification: Mapping[str, Any]) -> Values:
     """Return the options that a job of this kind takes, with ``OPTION_PREFIX`` in their names."""
-    from hetertrain_cloud.option_kinds import names_of  # Too slow to import for --help.
     from hetertrain_cloud.schemas.job_specification import JobSpecification
+    from hetertrain_cloud.schemas.options.option_kinds import (
+        names_of,  # Too slow to import for --help.
+    )
 
     privacy = specification.get("privacy")
     unused = (

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hetertrain.core.rules.recording import Status
-from hetertrain_cloud.record_options import MEANINGS, UNDISCLOSED
+from hetertrain_cloud.schemas.options.record_options import MEANINGS, UNDISCLOSED
+from hetertrain_core.protocol.rules.recording import Status
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.jobs import JobShown

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hetertrain.core.software import OLDEST_SUPPORTED
+from hetertrain_core.protocol.software import OLDEST_SUPPORTED
 
 
 @dataclass(frozen=True, slots=True)

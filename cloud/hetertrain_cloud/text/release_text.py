@@ -6,16 +6,16 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from hetertrain.labels import label
-from hetertrain.ota.interface import FILE
-from hetertrain.ota.lifecycle import OFFERED, Phase
-from hetertrain.ota.standing import Standing
-from hetertrain.text import first_of, many
 from hetertrain_cloud.client.parsing import time_as_sent
+from hetertrain_cloud.decisions.lifecycle import OFFERED, Phase
 from hetertrain_cloud.text import figure_text
 from hetertrain_cloud.text.description import Line, State, Tone, listed, pairs
 from hetertrain_cloud.text.figure_text import number
 from hetertrain_cloud.text.input_text import input_facts
+from hetertrain_cloud.text.labels import label
+from hetertrain_core.base.text import first_of, many
+from hetertrain_core.releases.interface import FILE
+from hetertrain_core.releases.standing import Standing
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.acceptance import Accepted
@@ -199,8 +199,8 @@ def verdict(vehicle: VehicleShown) -> State | None:
 
 def rule(release: ReleaseStory) -> str:
     """Write a release's rule, and what a stage needs to end."""
-    from hetertrain.ota.default_rule import for_pairs
-    from hetertrain.ota.release import WatchRule
+    from hetertrain_cloud.decisions.default_rule import for_pairs
+    from hetertrain_core.releases.release import WatchRule
 
     if not release.watch:
         return NO_RULE
@@ -245,7 +245,7 @@ def vehicle_disagreement(vehicle: VehicleShown) -> str:
 
 def interval(found: DifferenceShown) -> str:
     """Write the confidence interval of a ratio."""
-    from hetertrain.ota.fleet_comparison import describe_interval
+    from hetertrain_cloud.decisions.fleet_comparison import describe_interval
 
     return describe_interval(*found.interval or ())
 
@@ -379,7 +379,9 @@ def notes(status: ShadowStatus) -> Iterator[str]:
         yield f"worse on {named}" + f" and {more:,} more" * (more > 0)
     yield from _ratio_notes(status)
     if num := status.num_unpaired:
-        from hetertrain.ota.canary import WEATHER  # Too slow to import for every command.
+        from hetertrain_cloud.decisions.canary import (
+            WEATHER,  # Too slow to import for every command.
+        )
 
         yield f"on {many(num, 'vehicle')}, {WEATHER}; hetertrain.runner compares the same inputs"
     if num := status.num_excused:
@@ -391,8 +393,8 @@ def notes(status: ShadowStatus) -> Iterator[str]:
 
 def canary_notes(release: ReleaseStory) -> Iterator[str]:
     """Explain where a canary's result seems to contradict the release's state or its rule."""
-    from hetertrain.ota.default_rule import for_pairs
-    from hetertrain.ota.release import WatchRule
+    from hetertrain_cloud.decisions.default_rule import for_pairs
+    from hetertrain_core.releases.release import WatchRule
 
     canary, field = release.canary, release.field
     if canary is None or canary.is_disagreement or canary.ratio is None:

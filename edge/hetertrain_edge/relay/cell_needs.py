@@ -6,16 +6,16 @@ from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from hetertrain.core.frames import carries, pack, unpack_as
-from hetertrain.core.messages import Assignment, WantedJob
-from hetertrain.errors import FrameError
-from hetertrain.identity.check_in import Instructions
-from hetertrain.link.upstream import Channel
-from hetertrain.ota.messages import Alternatives, Release, Shadows
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.cell_status import ReportWanted, in_parts
-from hetertrain.wire.events import Outgoing
+from hetertrain_core.base.errors import FrameError
+from hetertrain_core.identity.check_in import Instructions
+from hetertrain_core.link.upstream import Channel
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.cell_status import ReportWanted, in_parts
+from hetertrain_core.protocol.frames import carries, pack, unpack_as
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import Assignment, WantedJob
+from hetertrain_core.releases.messages import Alternatives, Release, Shadows
+from hetertrain_core.transport import mqtt
 from hetertrain_edge.relay.cell_files import CellFiles
 from hetertrain_edge.relay.cell_orders import CellOrders
 from hetertrain_edge.relay.interface import Relay

@@ -19,17 +19,17 @@ from functools import partial
 from math import inf
 from pathlib import Path
 
-from hetertrain.core.frames import carries, pack, unpack_as
-from hetertrain.core.retry import retry_seconds
-from hetertrain.errors import FrameError, StoreError
-from hetertrain.link.upstream import Channel
-from hetertrain.logging import Logger
-from hetertrain.storage.files import write_whole
-from hetertrain.storage.model_cache import WriteFile
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
-from hetertrain.wire.renewal import RenewalAnswer, RenewalRequest
+from hetertrain_core.base.errors import FrameError, StoreError
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.base.retry import retry_seconds
+from hetertrain_core.link.upstream import Channel
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.renewal import RenewalAnswer, RenewalRequest
+from hetertrain_core.protocol.frames import carries, pack, unpack_as
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.storage.files import write_whole
+from hetertrain_core.storage.model_cache import WriteFile
+from hetertrain_core.transport import mqtt
 from hetertrain_edge.driver import GatewayDriver
 from hetertrain_edge.relay.interface import Relay
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from math import inf
 
-from hetertrain.transport import mqtt
-from hetertrain.wire.node.uplink import Heard
+from hetertrain_core.link.uplink.uplink import Heard
+from hetertrain_core.transport import mqtt
 
 
 class Relay:

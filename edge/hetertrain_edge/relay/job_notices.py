@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import FleetClasses, FleetMoments, JobOrder
-from hetertrain.storage.saved_moments import load_pooled, save_pooled
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
-from hetertrain.wire.node.evaluation_client import Fetched
-from hetertrain.wire.node.uplink import Heard
-from hetertrain.wire.server.moment_server import PooledServer
+from hetertrain_core.link.downlink.moment_server import PooledServer
+from hetertrain_core.link.uplink.evaluation_client import Fetched
+from hetertrain_core.link.uplink.uplink import Heard
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import FleetClasses, FleetMoments, JobOrder
+from hetertrain_core.storage.saved_moments import load_pooled, save_pooled
+from hetertrain_core.transport import mqtt
 from hetertrain_edge.driver import GatewayDriver
 from hetertrain_edge.relay.interface import Relay
 

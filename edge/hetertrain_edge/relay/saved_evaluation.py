@@ -13,14 +13,14 @@ from pathlib import Path
 
 import msgpack
 
-from hetertrain.core.frames import pack, unpack_as
-from hetertrain.core.results.evaluation import Result
-from hetertrain.core.results.metrics import statistics_of
-from hetertrain.errors import HetertrainError, StoreError
-from hetertrain.storage.files import sync, write_whole
-from hetertrain.wire.evaluation import Blob, EvaluationPlan, PooledReport, ResultKey
-from hetertrain.wire.node.evaluation_client import Fetched
-from hetertrain.wire.node.uplink import Heard
+from hetertrain_core.base.errors import HetertrainError, StoreError
+from hetertrain_core.evaluation.evaluation import Result
+from hetertrain_core.evaluation.messages import Blob, EvaluationPlan, PooledReport, ResultKey
+from hetertrain_core.learning.metrics import statistics_of
+from hetertrain_core.link.uplink.evaluation_client import Fetched
+from hetertrain_core.link.uplink.uplink import Heard
+from hetertrain_core.protocol.frames import pack, unpack_as
+from hetertrain_core.storage.files import sync, write_whole
 from hetertrain_edge.driver import GatewayDriver
 from hetertrain_edge.relay.interface import Relay
 

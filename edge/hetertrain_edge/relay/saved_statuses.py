@@ -8,11 +8,11 @@ from pathlib import Path
 
 import msgpack
 
-from hetertrain.errors import FrameError, StoreError
-from hetertrain.logging import Logger
-from hetertrain.storage.files import write_whole
-from hetertrain.storage.model_cache import WriteFile
-from hetertrain.wire.cell_status import Relayed, compressed, expanded
+from hetertrain_core.base.errors import FrameError, StoreError
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.protocol.exchanges.cell_status import Relayed, compressed, expanded
+from hetertrain_core.storage.files import write_whole
+from hetertrain_core.storage.model_cache import WriteFile
 from hetertrain_edge.relay.cell_report import CellReport
 from hetertrain_edge.relay.interface import Relay
 

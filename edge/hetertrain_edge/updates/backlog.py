@@ -10,17 +10,17 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from hetertrain.core.aggregation.relay import contributors
-from hetertrain.core.frames import carries, unpack_as
-from hetertrain.core.gateway import WAITING_MAX, Gateway
-from hetertrain.core.messages import Update
-from hetertrain.core.private import MaskedReport
-from hetertrain.core.queue import Key, LocalStep, bases_max
-from hetertrain.errors import FrameError
-from hetertrain.logging import Logger
-from hetertrain.storage.inbox import Inbox, read_records
-from hetertrain.storage.outbox import Outbox, Pending
-from hetertrain.storage.store import Store
+from hetertrain_core.aggregation.queue import Key, LocalStep, bases_max
+from hetertrain_core.aggregation.relay import contributors
+from hetertrain_core.base.errors import FrameError
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.protocol.frames import carries, unpack_as
+from hetertrain_core.protocol.messages import Update
+from hetertrain_core.protocol.private import MaskedReport
+from hetertrain_core.storage.inbox import Inbox, read_records
+from hetertrain_core.storage.outbox import Outbox, Pending
+from hetertrain_core.storage.store import Store
+from hetertrain_edge.updates.gateway import WAITING_MAX, Gateway
 
 INBOX_BYTES_MAX = 1 << 30
 PAGE_BYTES = 1 << 13

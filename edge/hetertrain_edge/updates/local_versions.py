@@ -1,7 +1,7 @@
 """Whether and when a gateway whose cloud is out of reach makes versions for its own cell.
 
 Their rhythm is that of the cloud's cuts, counted from the last one it made: enough nodes' updates,
-or a time since the first. ``core.aggregation.local_merge`` makes the model itself.
+or a time since the first. ``updates.local_merge`` makes the model itself.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from hetertrain.core import algorithm
-from hetertrain.core.aggregation.local_merge import BYTES_PER_VALUE
-from hetertrain.core.gateway import Gateway
-from hetertrain.core.pacing.turns import Turns
-from hetertrain.core.policy import SyncPolicy
-from hetertrain.core.queue import LocalStep
+from hetertrain_core.aggregation.pacing.turns import Turns
+from hetertrain_core.aggregation.queue import LocalStep
+from hetertrain_core.learning import algorithm
+from hetertrain_core.learning.policy import SyncPolicy
+from hetertrain_edge.updates.gateway import Gateway
+from hetertrain_edge.updates.local_merge import BYTES_PER_VALUE
 
 AFTER_SECONDS = 30.0
 

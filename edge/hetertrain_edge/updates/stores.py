@@ -11,15 +11,15 @@ import math
 from collections.abc import Callable
 from pathlib import Path
 
-from hetertrain.core.retry import RetryDelay
-from hetertrain.errors import StoreError
-from hetertrain.logging import Logger
-from hetertrain.service import report_damage
-from hetertrain.storage.files import takes_writes
-from hetertrain.storage.store import FILE, Store
-from hetertrain.storage.version_floor import SavedVersionFloor
-from hetertrain.storage.writer import Then, nothing
-from hetertrain.wire.node.uplink import Uplink
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.base.retry import RetryDelay
+from hetertrain_core.link.service import report_damage
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.link.uplink.version_floor import SavedVersionFloor
+from hetertrain_core.storage.files import takes_writes
+from hetertrain_core.storage.store import FILE, Store
+from hetertrain_core.storage.writer import Then, nothing
 from hetertrain_edge.updates.backlog import PAGE_BYTES, Backlog
 from hetertrain_edge.updates.forwarding import Form, Forwarding
 from hetertrain_edge.updates.saved_config import SavedConfig

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.results.evaluation import Headline, Result
 from hetertrain_cloud.evaluation.evaluator import Average
-from hetertrain_lab.sim.fleet_task import FleetTask, Selection
+from hetertrain_core.evaluation.evaluation import Headline, Result
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_lab.sim.learning.fleet_task import FleetTask, Selection
 
 type Validate = Callable[[Checkpoint], list[Result]]
 """Evaluates a model on the validation data, and returns a result for each holder of such data."""

@@ -15,18 +15,18 @@ from typing import Any
 
 import torch
 
-from hetertrain.core.description import differing
-from hetertrain.core.layout import matches
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.results.evaluation import summarise
-from hetertrain.errors import TrainError
-from hetertrain.task import COMPILED, Batch, Node
+from hetertrain._task import COMPILED, Batch, Node
+from hetertrain_core.base.errors import TrainError
+from hetertrain_core.evaluation.evaluation import summarise
+from hetertrain_core.learning.layout import matches
+from hetertrain_core.protocol.description import differing
+from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.baselines.choice import Candidate, Chooser, Validate
 from hetertrain_lab.baselines.tuning import scaled_rate
-from hetertrain_lab.sim.fleet_task import FleetTask, copy_personal
-from hetertrain_lab.sim.pooling import Pool, feed, pool_data
+from hetertrain_lab.sim.learning.fleet_task import FleetTask, copy_personal
+from hetertrain_lab.sim.learning.pooling import Pool, feed, pool_data
 from hetertrain_lab.sim.scenario import Learning
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_vehicle.trainer.trainer import Trainer
 
 AVERAGED_EVERY_STEPS = 5
 """Closer models are too alike to improve the average, and each costs a copy."""

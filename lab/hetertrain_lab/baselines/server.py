@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hetertrain.core.layout import Marks, Vector
-from hetertrain.core.model import Checkpoint
+from hetertrain_core.learning.layout import Marks, Vector
+from hetertrain_core.protocol.model import Checkpoint
 
 
 class StepRule(NamedTuple):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from hetertrain.core.results.evaluation import Headline, Result, is_better
-from hetertrain.task import Node
-from hetertrain_lab.sim.fleet_task import FleetTask
+from hetertrain._task import Node
+from hetertrain_core.evaluation.evaluation import Headline, Result, is_better
+from hetertrain_lab.sim.learning.fleet_task import FleetTask
 
 HIGHER_FACTORS, LOWER_FACTORS = (3.0, 10.0), (0.3, 0.1)
 """The factors on the task's own learning rate, in the order in which they are tried."""

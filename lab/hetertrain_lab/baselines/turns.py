@@ -15,21 +15,21 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hetertrain.core import algorithm
-from hetertrain.core.layout import Vector
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.recipe import RECIPE
-from hetertrain.errors import SettingsError, TrainError
-from hetertrain.task import Node
-from hetertrain.wire.topics import CLOUD_CELL
+from hetertrain._task import Node
 from hetertrain_cloud.forecast.schedule import Trip, plan_trips
+from hetertrain_core.base.errors import SettingsError, TrainError
+from hetertrain_core.learning import algorithm
+from hetertrain_core.learning.layout import Vector
+from hetertrain_core.learning.recipe import RECIPE
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.protocol.topics import CLOUD_CELL
 from hetertrain_lab.baselines.choice import Candidate, Chooser
 from hetertrain_lab.baselines.server import Server, StepRule
-from hetertrain_lab.sim.arrival import with_share
-from hetertrain_lab.sim.fleet_task import FleetTask
+from hetertrain_lab.sim.learning.arrival import with_share
+from hetertrain_lab.sim.learning.fleet_task import FleetTask
 from hetertrain_lab.sim.network import Clock
 from hetertrain_lab.sim.scenario import Scenario, plan_vehicles
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_vehicle.trainer.trainer import Trainer
 
 METHODS = FEDBUFF, FEDADAM, FEDAVG = "FedBuff", "FedAdam", "FedAvg"
 

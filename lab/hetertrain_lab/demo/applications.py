@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from importlib import import_module
 
-from hetertrain.inference.model_runner import runner
-from hetertrain.ota.released import FOLDER
+from hetertrain._inference.model_runner import runner
+from hetertrain._inference.released import FOLDER
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.training.trainer_process import node_of
+from hetertrain_vehicle.trainer.process.trainer_process import node_of
 
 PREDICTION_SECONDS = 0.4
 

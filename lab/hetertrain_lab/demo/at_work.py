@@ -14,23 +14,28 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import Assignment
-from hetertrain.errors import HetertrainError
-from hetertrain.export import GRAPH
-from hetertrain.logging import silent_logger
-from hetertrain.ota.downloads import Downloads
-from hetertrain.ota.messages import Release
-from hetertrain.ota.packages import digest_of, name_publishers, public_bytes, sign_release
-from hetertrain.ota.release import Manifest
-from hetertrain.ota.released import FOLDER, Released, find_release
-from hetertrain.ota.task_process import export_task
+from hetertrain._export import GRAPH
+from hetertrain._inference.released import FOLDER, Released, find_release
+from hetertrain._sandbox.task_process import export_task
 from hetertrain_cloud.control.upkeep.release_files import keep_files
+from hetertrain_core.base.errors import HetertrainError
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.messages import Assignment
+from hetertrain_core.releases.files.downloads import Downloads
+from hetertrain_core.releases.messages import Release
+from hetertrain_core.releases.packages.packages import (
+    digest_of,
+    name_publishers,
+    public_bytes,
+    sign_release,
+)
+from hetertrain_core.releases.release import Manifest
 from hetertrain_lab.case import Case
 from hetertrain_lab.page import Rows
-from hetertrain_vehicle.ota.releases import Releases
+from hetertrain_vehicle.releases.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.training.trainer_process import node_of
+from hetertrain_vehicle.trainer.process.trainer_process import node_of
 
 PUBLISHER = "demo"
 LOOKS = 3

@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from multiprocessing.context import BaseContext
 from typing import Any
 
-from hetertrain.service import end_with_parent
-from hetertrain_vehicle.training.eager_optimizers import defer_compiler
+from hetertrain_core.link.service import end_with_parent
+from hetertrain_vehicle.trainer.optimizer.eager_optimizers import defer_compiler
 
 WORKERS = 2
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 from playwright.sync_api import Browser, sync_playwright
 
-from hetertrain.errors import HetertrainError
+from hetertrain_core.base.errors import HetertrainError
 
 
 @contextmanager

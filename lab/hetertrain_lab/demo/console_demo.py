@@ -22,17 +22,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hetertrain.identity.control import ControlClient
-from hetertrain.live.table import LATITUDE, LONGITUDE
-from hetertrain.storage.outputs import replacing
-from hetertrain.text import printable
-from hetertrain.transport.mosquitto import find_mosquitto
-from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE
+from hetertrain._data.live.table import LATITUDE, LONGITUDE
+from hetertrain_cloud.control.access.pki.authority import CERTIFICATE_FILE
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.operator.publishers import Keys
+from hetertrain_cloud.operator.releases.publishers import Keys
 from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.server.service import BOOTSTRAP_FILE
 from hetertrain_cloud.server.supervisor import Supervisor
+from hetertrain_core.base.text import printable
+from hetertrain_core.identity.control import ControlClient
+from hetertrain_core.storage.outputs import replacing
+from hetertrain_core.transport.brokers.mosquitto import find_mosquitto
 from hetertrain_lab.demo.applications import run_applications
 from hetertrain_lab.demo.console_fleet import CHARGING, Members, signals_file, vehicle_names
 from hetertrain_lab.demo.fleet import Fleet, FleetPlan, run_service

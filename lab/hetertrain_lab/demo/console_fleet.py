@@ -11,15 +11,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.errors import ControlError
-from hetertrain.identity.control import ControlClient
-from hetertrain.identity.enrolment import enrol
-from hetertrain.storage.files import write_whole
-from hetertrain.url_paths import url_path
-from hetertrain_edge.cell.service import CellService
-from hetertrain_edge.cell.settings import CellSettings
+from hetertrain_core.base.errors import ControlError
+from hetertrain_core.base.url_paths import url_path
+from hetertrain_core.identity.control import ControlClient
+from hetertrain_core.identity.enrolment import enrol
+from hetertrain_core.protocol.messages import GATEWAY_ROLE
+from hetertrain_core.storage.files import write_whole
 from hetertrain_edge.service import EdgeSettings
+from hetertrain_edge.shard.service import CellService
+from hetertrain_edge.shard.settings import CellSettings
 from hetertrain_lab.demo.fleet import Fleet, FleetPlan
 from hetertrain_vehicle.settings import VehicleSettings
 

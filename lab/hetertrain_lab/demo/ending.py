@@ -20,8 +20,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from hetertrain.cli.table import build_table
-from hetertrain.text import printable
+from hetertrain._cli.table import build_table
+from hetertrain_core.base.text import printable
 from hetertrain_lab.page import Rows
 from hetertrain_lab.reports.live import human_bytes
 from hetertrain_lab.reports.report import POOLED, Report, Run

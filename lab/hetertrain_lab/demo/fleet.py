@@ -19,16 +19,16 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.tiers import TIERS
-from hetertrain.errors import HetertrainError
-from hetertrain.logging import configure
-from hetertrain.service import end_with_parent
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
+from hetertrain_core.base.errors import HetertrainError
+from hetertrain_core.base.logging import configure
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.service import end_with_parent
 from hetertrain_edge.service import EdgeService, EdgeSettings
 from hetertrain_lab.demo.proxy import ShapingProxy
 from hetertrain_vehicle.agent import Agent
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.training.trainer_process import GivenTrainer, start_trainer
+from hetertrain_vehicle.trainer.process.trainer_process import GivenTrainer, start_trainer
 
 TIER_CYCLE = ("t3", "t2", "t1", "t0")
 SLOWDOWN_MAX = 10.0
@@ -38,7 +38,7 @@ PRELOADED = (
     "hetertrain_cloud.aggregator.service",
     "hetertrain_edge.service",
     "hetertrain_vehicle.agent",
-    "hetertrain_vehicle.training.trainer_loop",
+    "hetertrain_vehicle.trainer.process.trainer_loop",
 )
 
 

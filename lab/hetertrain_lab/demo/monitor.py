@@ -8,12 +8,12 @@ import threading
 import time
 from collections.abc import Callable
 
-from hetertrain.core.frames import unpack
-from hetertrain.core.messages import NodeState
-from hetertrain.errors import FrameError, HetertrainError
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.reports import AggregatorStatus
+from hetertrain_core.base.errors import FrameError, HetertrainError
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.reports import AggregatorStatus
+from hetertrain_core.protocol.frames import unpack
+from hetertrain_core.protocol.messages import NodeState
+from hetertrain_core.transport import mqtt
 
 POLL_SECONDS = 0.02
 

@@ -2,11 +2,11 @@
 
 from importlib import import_module
 
-from hetertrain.startup import large_imports
+from hetertrain_core.base.startup import large_imports
 
 with large_imports():
     from hetertrain_lab.demo.fleet import PRELOADED
-    from hetertrain_vehicle.training.eager_optimizers import defer_compiler
+    from hetertrain_vehicle.trainer.optimizer.eager_optimizers import defer_compiler
 
     for name in PRELOADED:
         import_module(name)

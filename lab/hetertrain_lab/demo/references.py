@@ -22,17 +22,17 @@ from typing import Any
 import torch
 from rich.console import Console
 
-from hetertrain.core.layout import matches
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.results.evaluation import Headline, Result, summarise
-from hetertrain.errors import TrainError
-from hetertrain.task import Node, read_tensors, write_tensors
+from hetertrain._task import Node, read_tensors, write_tensors
+from hetertrain_core.base.errors import TrainError
+from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
+from hetertrain_core.learning.layout import matches
+from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.baselines.choice import Chooser
 from hetertrain_lab.baselines.pooled import VERSIONS, Training, candidate_steps, pooled_trainer
 from hetertrain_lab.demo.baseline_workers import count_step, take_workers
 from hetertrain_lab.reports.report import ALONE_OWN, POOLED, Report, evaluation_warnings
-from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_lab.sim.learning.fleet_task import FleetTask, attributed_to
+from hetertrain_vehicle.trainer.trainer import Trainer
 
 POLL_SECONDS = 0.5
 GROUPS = 2

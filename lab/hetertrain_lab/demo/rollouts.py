@@ -11,14 +11,14 @@ import time
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 
-from hetertrain.errors import HetertrainError
-from hetertrain.labels import label
-from hetertrain.ota.lifecycle import Phase
-from hetertrain.ota.packages import sign_release
 from hetertrain_cloud.client import routes
-from hetertrain_cloud.operator.publishers import Signer
+from hetertrain_cloud.decisions.lifecycle import Phase
+from hetertrain_cloud.operator.releases.publishers import Signer
 from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.schemas.releases import ReleaseStory
+from hetertrain_cloud.text.labels import label
+from hetertrain_core.base.errors import HetertrainError
+from hetertrain_core.releases.packages.packages import sign_release
 
 RULES = {
     "driving": ("mae <= 1", "mae <= 1.1 * current"),

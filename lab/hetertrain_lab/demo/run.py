@@ -20,16 +20,16 @@ from pathlib import Path
 from rich.console import Console
 from rich.live import Live
 
-from hetertrain.core.policy import SYNC_PRESETS
-from hetertrain.core.results.evaluation import check_direction
-from hetertrain.errors import HetertrainError
-from hetertrain.storage.outputs import replacing
-from hetertrain.task import build_model, find_task, load_task, read_tensors
-from hetertrain.transport.broker import EmbeddedBroker
-from hetertrain.wire import topics
+from hetertrain._task import build_model, find_task, load_task, read_tensors
 from hetertrain_cloud.store.best_again import newest_results
 from hetertrain_cloud.store.checkpoints import metadata_of
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_core.base.errors import HetertrainError
+from hetertrain_core.evaluation.evaluation import check_direction
+from hetertrain_core.learning.policy import SYNC_PRESETS
+from hetertrain_core.protocol import topics
+from hetertrain_core.storage.outputs import replacing
+from hetertrain_core.transport.brokers.broker import EmbeddedBroker
 from hetertrain_lab.demo.at_work import ask, put_to_work
 from hetertrain_lab.demo.ending import equal_steps, held_out_of, show_ending, verdict
 from hetertrain_lab.demo.fleet import SLOWDOWN_MAX, Fleet, FleetPlan
@@ -47,7 +47,7 @@ from hetertrain_lab.reports.report import (
     evaluation_warnings,
     write_report,
 )
-from hetertrain_vehicle.training.trainer_process import node_of
+from hetertrain_vehicle.trainer.process.trainer_process import node_of
 
 TASKS = {
     "driving": "hetertrain_lab.driving:DrivingTask",

@@ -6,11 +6,11 @@ from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
-from hetertrain.core.results.evaluation import Headline
 from hetertrain_cloud.forecast.costs import Span, rounded
+from hetertrain_core.evaluation.evaluation import Headline
 from hetertrain_lab.page import COLOURS, Rows, draw
 from hetertrain_lab.reports.report import LOG_SCALE_RATIO, Curve, Lead, format_number, plot_unit
-from hetertrain_lab.sim.step_log import TrainingCurves
+from hetertrain_lab.sim.learning.step_log import TrainingCurves
 
 MARKERS = "osD^v"
 LABEL_LENGTH_MAX = 24

@@ -16,10 +16,10 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from hetertrain.core.messages import NodeState
-from hetertrain.ota.phrases import reworded
-from hetertrain.text import size
-from hetertrain.wire.reports import AggregatorStatus
+from hetertrain_core.base.text import size
+from hetertrain_core.protocol.exchanges.reports import AggregatorStatus
+from hetertrain_core.protocol.messages import NodeState
+from hetertrain_core.releases.phrases import reworded
 
 _LEVELS = "▁▂▃▄▅▆▇█"
 SPARK_POINTS = 32

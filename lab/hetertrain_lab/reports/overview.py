@@ -9,7 +9,7 @@ from html import escape
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from hetertrain.text import printable
+from hetertrain_core.base.text import printable
 from hetertrain_lab.page import Rows, image, section, terminal_table
 
 

@@ -11,12 +11,16 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.results.evaluation import Headline, Summary
-from hetertrain.privacy.reports import WORD
-from hetertrain.text import many
 from hetertrain_cloud.forecast.costs import rounded
-from hetertrain_cloud.privacy_options import DEFAULTS, EVALUATION_SHARE, PrivacyOptions
+from hetertrain_cloud.schemas.options.privacy_options import (
+    DEFAULTS,
+    EVALUATION_SHARE,
+    PrivacyOptions,
+)
+from hetertrain_core.base.text import many
+from hetertrain_core.evaluation.evaluation import Headline, Summary
+from hetertrain_core.privacy.reports import WORD
+from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.page import (
     BLUE,
     GREEN,
@@ -37,7 +41,7 @@ from hetertrain_lab.reports.report import (
     replacing_report,
     scale_axis,
 )
-from hetertrain_lab.sim.step_log import TrainingCurves
+from hetertrain_lab.sim.learning.step_log import TrainingCurves
 
 LOST_SHARE = 0.2
 """Of the gain over the untrained model; privacy that costs more is worth a warning."""

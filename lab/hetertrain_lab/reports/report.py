@@ -15,18 +15,18 @@ from math import inf, isfinite, nan
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.messages import NodeState
-from hetertrain.core.results.evaluation import (
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, time_unit
+from hetertrain_core.base.text import duration
+from hetertrain_core.evaluation.evaluation import (
     Headline,
     Result,
     Summary,
     check_direction,
     choose_headline,
 )
-from hetertrain.core.results.metrics import EXAMPLES
-from hetertrain.storage.outputs import check_entries, replacing
-from hetertrain.text import duration
-from hetertrain_cloud.forecast.schedule import DAY_SECONDS, time_unit
+from hetertrain_core.learning.metrics import EXAMPLES
+from hetertrain_core.protocol.messages import NodeState
+from hetertrain_core.storage.outputs import check_entries, replacing
 from hetertrain_lab.page import (
     BLUE,
     COLOURS,
@@ -42,7 +42,7 @@ from hetertrain_lab.page import (
 )
 from hetertrain_lab.reports.live import human_bytes
 from hetertrain_lab.reports.overview import Overview, Part
-from hetertrain_lab.sim.step_log import TrainingCurves
+from hetertrain_lab.sim.learning.step_log import TrainingCurves
 
 LEVELS = (0.9, 0.95)
 """Shares of the way from the fleet's first value to its best."""

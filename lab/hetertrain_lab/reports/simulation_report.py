@@ -6,8 +6,8 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-from hetertrain.text import epsilon_text
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, time_unit
+from hetertrain_core.base.text import epsilon_text
 from hetertrain_lab.page import BLUE, Rows, draw, image, section, write_page
 from hetertrain_lab.reports.live import human_bytes
 from hetertrain_lab.reports.report import draw_lags, evaluation_warnings, format_number, scale_axis

@@ -11,9 +11,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from hetertrain.errors import StoreError
-from hetertrain.storage.vector_file import VectorFile
-from hetertrain_vehicle.saved_progress import SavedVector
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.storage.vector_file import VectorFile
+from hetertrain_vehicle.driver.saved_progress import SavedVector
 
 
 class DeferredFile(VectorFile[SavedVector]):

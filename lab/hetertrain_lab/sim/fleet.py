@@ -12,14 +12,14 @@ from functools import cache
 from math import inf
 from pathlib import Path
 
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.private import PRIVATE
-from hetertrain.core.recipe import RECIPE, Recipe
-from hetertrain.core.results.evaluation import Headline
-from hetertrain.errors import HetertrainError, SettingsError, TaskError, TrainError
-from hetertrain.wire import topics
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, Schedule, Trip, plan_trips
 from hetertrain_cloud.store.checkpoints import BEST, kept_versions
+from hetertrain_core.base.errors import HetertrainError, SettingsError, TaskError, TrainError
+from hetertrain_core.evaluation.evaluation import Headline
+from hetertrain_core.learning.recipe import RECIPE, Recipe
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.protocol.private import PRIVATE
 from hetertrain_lab.sim.ignition import Ignition
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.processes import GatewayProcess, Process, Usage, Vehicle, between

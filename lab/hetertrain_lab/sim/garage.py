@@ -11,7 +11,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from hetertrain.errors import SettingsError
+from hetertrain_core.base.errors import SettingsError
 
 MEMORY_BYTES = 512 << 20
 """A fleet that needs no more than this stays in memory, which is faster. So does this much of a

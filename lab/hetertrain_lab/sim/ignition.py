@@ -11,10 +11,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from hetertrain_cloud.forecast.schedule import Trip
+from hetertrain_lab.sim.learning.trainers import Learner
 from hetertrain_lab.sim.network import WILL_SECONDS, VirtualLink
 from hetertrain_lab.sim.processes import Vehicle, VehicleProcess, mark_power_cut, new_uplink
 from hetertrain_lab.sim.scenario import NodePlan
-from hetertrain_lab.sim.trainers import Learner
 from hetertrain_lab.sim.world import World
 
 

@@ -15,23 +15,23 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from hetertrain import codec
-from hetertrain.core.aggregation.bound import Start, first_statistics
-from hetertrain.core.aggregation.momentum import Block
-from hetertrain.core.aggregation.relay import read_partial
-from hetertrain.core.aggregation.server_step import ServerOptimizer
-from hetertrain.core.aggregation.statistics import FleetStatistics
-from hetertrain.core.aggregation.update import Partial, cut
-from hetertrain.core.aggregator import Aggregator
-from hetertrain.core.batch_norm.layers import Decision, Layer
-from hetertrain.core.events import Attendance
-from hetertrain.core.layout import VARIANCE, Marks
-from hetertrain.core.messages import PartialSums, Update
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.policy import Statistics, SyncPolicy, WeightPolicy
-from hetertrain.core.recipe import RECIPE, Recipe
-from hetertrain.core.strategies import FEDAVG, StrategyConfig
-from hetertrain.errors import HetertrainError
+from hetertrain_cloud.aggregator.merge.aggregator import Aggregator
+from hetertrain_core import codec
+from hetertrain_core.aggregation.bound import Start, first_statistics
+from hetertrain_core.aggregation.momentum import Block
+from hetertrain_core.aggregation.relay import read_partial
+from hetertrain_core.aggregation.server_step import ServerOptimizer
+from hetertrain_core.aggregation.statistics import FleetStatistics
+from hetertrain_core.aggregation.update import Partial, cut
+from hetertrain_core.base.errors import HetertrainError
+from hetertrain_core.learning.batch_norm.layers import Decision, Layer
+from hetertrain_core.learning.layout import VARIANCE, Marks
+from hetertrain_core.learning.policy import Statistics, SyncPolicy, WeightPolicy
+from hetertrain_core.learning.recipe import RECIPE, Recipe
+from hetertrain_core.learning.strategies import FEDAVG, StrategyConfig
+from hetertrain_core.protocol.events import Attendance
+from hetertrain_core.protocol.messages import PartialSums, Update
+from hetertrain_core.protocol.model import Checkpoint
 
 Key = tuple[str, int]
 """An update: (node, seq)."""

@@ -18,12 +18,12 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import count, filterfalse
 
-from hetertrain.core.frames import HEAD, KINDS, MAGIC
-from hetertrain.core.messages import Chunk
-from hetertrain.transport import mqtt
-from hetertrain.transport.mqtt import FRAME_OVERHEAD_BYTES
-from hetertrain.wire.events import Outgoing
-from hetertrain.wire.files import FileChunk
+from hetertrain_core.protocol.exchanges.files import FileChunk
+from hetertrain_core.protocol.frames import HEAD, KINDS, MAGIC
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import Chunk
+from hetertrain_core.transport import mqtt
+from hetertrain_core.transport.mqtt import FRAME_OVERHEAD_BYTES
 
 BROKER_QUEUE_MAX = 1000
 """Messages that the broker keeps for one client; Mosquitto's default."""
@@ -157,7 +157,7 @@ class _Pipe:
 
 
 class VirtualLink:
-    """One client's connection to the broker; a ``hetertrain.link.cell.Link``."""
+    """One client's connection to the broker; a ``hetertrain_core.link.cell.Link``."""
 
     def __init__(
         self,

@@ -12,22 +12,22 @@ from time import process_time
 
 import numpy as np
 
-from hetertrain.core.layout import Vector
-from hetertrain.core.model import Checkpoint
-from hetertrain.errors import TrainError
-from hetertrain.key_holder.holder import KeyHolder, Limits
-from hetertrain.key_holder.interface import open_batch
-from hetertrain.key_holder.noise import Noise
-from hetertrain.privacy.learning import step_bound
-from hetertrain.privacy.plan import Plan
-from hetertrain.privacy.reports import WORD, Report
-from hetertrain.storage.ledger import MemoryLedger
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, Schedule, plan_trips
-from hetertrain_cloud.privacy_options import PrivacyOptions
-from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to
+from hetertrain_cloud.key_holder.holder import KeyHolder, Limits
+from hetertrain_cloud.key_holder.interface import open_batch
+from hetertrain_cloud.key_holder.noise import Noise
+from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions
+from hetertrain_core.base.errors import TrainError
+from hetertrain_core.learning.layout import Vector
+from hetertrain_core.privacy.learning import step_bound
+from hetertrain_core.privacy.plan import Plan
+from hetertrain_core.privacy.reports import WORD, Report
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.storage.ledger import MemoryLedger
+from hetertrain_lab.sim.learning.fleet_task import FleetTask, attributed_to
 from hetertrain_vehicle.rules.privacy import PrivacyBudget
-from hetertrain_vehicle.training.private_step import private_delta
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_vehicle.trainer.private_step import private_delta
+from hetertrain_vehicle.trainer.trainer import Trainer
 
 TRAINED_MIN, TRAINED_STEPS = 50, 1600
 """So many vehicles of a batch train, or more while they make no more than these steps together.

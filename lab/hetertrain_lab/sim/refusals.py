@@ -8,11 +8,11 @@ from functools import cached_property
 
 import numpy as np
 
-from hetertrain import codec
-from hetertrain.core.frames import carries, unpack_as
-from hetertrain.core.layout import ParameterLayout, Role
-from hetertrain.core.messages import Outcome, Reason, Update, Verdict
 from hetertrain_cloud.text.refusal_help import explanation
+from hetertrain_core import codec
+from hetertrain_core.learning.layout import ParameterLayout, Role
+from hetertrain_core.protocol.frames import carries, unpack_as
+from hetertrain_core.protocol.messages import Outcome, Reason, Update, Verdict
 from hetertrain_lab.sim.simulator import SimulatedFleet
 
 NAMES_SHOWN = 3

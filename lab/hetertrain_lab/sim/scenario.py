@@ -16,16 +16,16 @@ from typing import Annotated, Any, Self, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError, model_validator
 
-from hetertrain.config import read_toml
-from hetertrain.core.policy import SYNC_PRESETS, SyncPolicy, WeightPolicy
-from hetertrain.core.recipe import RECIPE, Recipe
-from hetertrain.core.tiers import TIERS, Tier
-from hetertrain.errors import SettingsError
-from hetertrain.task import Node
-from hetertrain.text import printable, suggestion
+from hetertrain._task import Node
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, DAYS_MAX, Schedule
-from hetertrain_cloud.options import JobOptions
-from hetertrain_cloud.privacy_options import PrivacyOptions
+from hetertrain_cloud.schemas.options.job_options import JobOptions
+from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions
+from hetertrain_core.base.config import read_toml
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.base.text import printable, suggestion
+from hetertrain_core.learning.policy import SYNC_PRESETS, SyncPolicy, WeightPolicy
+from hetertrain_core.learning.recipe import RECIPE, Recipe
+from hetertrain_core.learning.tiers import TIERS, Tier
 from hetertrain_edge.updates.forwarding import Form
 from hetertrain_edge.updates.local_versions import AFTER_SECONDS
 from hetertrain_lab.sim.network import LinkShape

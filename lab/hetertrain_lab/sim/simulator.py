@@ -12,10 +12,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from hetertrain.core.node.states import State
-from hetertrain.core.recipe import RECIPE, Recipe
-from hetertrain.wire import topics
 from hetertrain_cloud.forecast.schedule import Trip
+from hetertrain_core.learning.recipe import RECIPE, Recipe
+from hetertrain_core.protocol import topics
 from hetertrain_lab.sim.fleet import CALM_SECONDS, Fleet, Result, Tally
 from hetertrain_lab.sim.ignition import ScheduledVehicle
 from hetertrain_lab.sim.invariants import ViolationError
@@ -23,6 +22,7 @@ from hetertrain_lab.sim.private.fleet import SimulatedPrivateFleet
 from hetertrain_lab.sim.processes import CLOUD_SHAPE, CloudProcess, VehicleProcess
 from hetertrain_lab.sim.scenario import NodePlan, Scenario
 from hetertrain_lab.sim.world import PlainWorld
+from hetertrain_vehicle.worker.states import State
 
 
 class SimulatedFleet(Fleet[CloudProcess, VehicleProcess], PlainWorld):

@@ -12,10 +12,10 @@ from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
-from hetertrain.csv_file.cells import MISSING
-from hetertrain.errors import ColumnError, TableError
-from hetertrain.tables import Row, iter_data_rows
+from hetertrain._data.csv_file.cells import MISSING
+from hetertrain._data.tables import Row, iter_data_rows
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, DAYS_MAX, STOP_SECONDS_MIN, Trip
+from hetertrain_core.base.errors import ColumnError, TableError
 
 WEEK_DAYS = 7
 TRIP_SECONDS_MAX = WEEK_DAYS * DAY_SECONDS

@@ -11,31 +11,31 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.aggregation.momentum import blocks_of
-from hetertrain.core.aggregation.new_version import NewVersion
-from hetertrain.core.aggregator import Aggregator
-from hetertrain.core.batch_norm.layers import layers_of
-from hetertrain.core.frames import unpack, unpack_as
-from hetertrain.core.messages import Outcome, Update, Verdict
-from hetertrain.core.model import Checkpoint, Model
-from hetertrain.core.pacing.roster import is_parked
-from hetertrain.core.policy import JobConfig
-from hetertrain.core.recipe import RECIPE, Recipe
-from hetertrain.core.results.evaluation import Result as NodeResult
-from hetertrain.core.results.evaluation import Summary, summarise
-from hetertrain.logging import silent_logger
-from hetertrain.wire import topics
+from hetertrain_cloud.aggregator.merge.aggregator import Aggregator
 from hetertrain_cloud.aggregator.run_id import run_id_at
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.new_version import NewVersion
+from hetertrain_core.aggregation.momentum import blocks_of
+from hetertrain_core.aggregation.pacing.roster import is_parked
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.evaluation.evaluation import Result as NodeResult
+from hetertrain_core.evaluation.evaluation import Summary, summarise
+from hetertrain_core.learning.batch_norm.layers import layers_of
+from hetertrain_core.learning.policy import JobConfig
+from hetertrain_core.learning.recipe import RECIPE, Recipe
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import unpack, unpack_as
+from hetertrain_core.protocol.messages import Outcome, Update, Verdict
+from hetertrain_core.protocol.model import Checkpoint, Model
 from hetertrain_edge.updates.forwarding import Form
-from hetertrain_lab.sim.fleet_task import Selection
 from hetertrain_lab.sim.garage import Garage
 from hetertrain_lab.sim.invariants import Key, Ledger, ViolationError
+from hetertrain_lab.sim.learning.fleet_task import Selection
+from hetertrain_lab.sim.learning.trainers import Lesson
 from hetertrain_lab.sim.network import Clock, VirtualBroker
 from hetertrain_lab.sim.scenario import Scenario, plan_gateways
-from hetertrain_lab.sim.trainers import Lesson
 from hetertrain_lab.sim.write_meter import WriteMeter
 
 EVALUATION_SPACING = 0.02

@@ -14,16 +14,16 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hetertrain.acceptance import TASK_REFUSALS, refusal_text
-from hetertrain.errors import FindingsError, SettingsError, TaskError, install_advice
-from hetertrain.systems import MACOS, require_linux
+from hetertrain_core.base.acceptance import TASK_REFUSALS, refusal_text
+from hetertrain_core.base.errors import FindingsError, SettingsError, TaskError, install_advice
+from hetertrain_core.base.systems import MACOS, require_linux
 from hetertrain_lab import NEEDS
 from hetertrain_lab.trial.result import TrialResult
 
 if TYPE_CHECKING:
     from pandas import DataFrame
 
-    from hetertrain.task import Task
+    from hetertrain._task import Task
     from hetertrain_lab.reports.overview import Part
 
 
@@ -118,7 +118,7 @@ def try_task(
             "use --epsilon or --secure-aggregation: a job with epsilon has masks too, and its "
             "trial also shows the result without noise"
         )
-    from hetertrain_cloud.operator.old_model import old_model
+    from hetertrain_cloud.operator.jobs.old_model import old_model
     from hetertrain_lab.trial.process_state import importable, restored_state
 
     trips = {"minutes_a_day": minutes_a_day, "trips_a_day": trips_a_day}
@@ -182,7 +182,7 @@ def try_task(
 
 
 def _print(part: Part) -> None:
-    from hetertrain.cli.table import stdout_console
+    from hetertrain._cli.table import stdout_console
 
     stdout_console().print(part.terminal())
 
@@ -197,7 +197,7 @@ def _check_call(task: object, *, parallel: bool) -> None:
             "vehicle builds its own task"
         )
     if isinstance(task, type) and not hasattr(task, "train_batches"):
-        from hetertrain.task.lightning_advice import refuse_bare_module
+        from hetertrain._task.lightning_advice import refuse_bare_module
 
         refuse_bare_module(sys.modules.get(task.__module__, sys), [task])
         raise TaskError(f"{task.__name__} is not a subclass of hetertrain.Task")

@@ -10,18 +10,18 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
-from hetertrain.core.messages import Reason
-from hetertrain.errors import SettingsError, TaskError, TrainError
-from hetertrain.task import Task, find_task, make_task
-from hetertrain.text import duration, many
+from hetertrain._task import Task, find_task, make_task
+from hetertrain_core.base.errors import SettingsError, TaskError, TrainError
+from hetertrain_core.base.text import duration, many
+from hetertrain_core.protocol.messages import Reason
 from hetertrain_lab.reports.comparison_report import Candidate, Comparison, SizeFigures, Status
 from hetertrain_lab.reports.report import format_number
+from hetertrain_lab.trial.analysis.duration import measure_duration
+from hetertrain_lab.trial.analysis.forecast import costs_of
+from hetertrain_lab.trial.checks.probe import Probe, probe_task
 from hetertrain_lab.trial.data import TrialData
-from hetertrain_lab.trial.duration import measure_duration
 from hetertrain_lab.trial.fleet import FleetRun, run_fleet
-from hetertrain_lab.trial.forecast import costs_of
 from hetertrain_lab.trial.options import is_job_option, read_options
-from hetertrain_lab.trial.probe import Probe, probe_task
 from hetertrain_lab.trial.settings import JOB, SIZES, VEHICLES_MAX, TrialSettings
 from hetertrain_lab.trial.sizing import Sizing, plan_size
 from hetertrain_lab.trial.timing import Timing

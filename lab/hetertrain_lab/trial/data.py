@@ -9,15 +9,15 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from hetertrain.acceptance import Finding
-from hetertrain.cli.progress import working
-from hetertrain.errors import SettingsError
-from hetertrain.logs import cache_files
-from hetertrain.skipped import Skipped, findings, listening
-from hetertrain.text import printable
-from hetertrain_lab.sim.arrival import is_one_table, series_in
-from hetertrain_lab.sim.dealing import deal_table
-from hetertrain_lab.sim.folders import Folders
+from hetertrain._cli.progress import working
+from hetertrain._data.logs import cache_files
+from hetertrain._data.skipped import Skipped, findings, listening
+from hetertrain_core.base.acceptance import Finding
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.base.text import printable
+from hetertrain_lab.sim.learning.arrival import is_one_table, series_in
+from hetertrain_lab.sim.learning.dealing import deal_table
+from hetertrain_lab.sim.learning.folders import Folders
 
 VEHICLES = 8
 NAMES_SHOWN = 3

@@ -6,17 +6,17 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 
-from hetertrain.acceptance import Finding
+from hetertrain_core.base.acceptance import Finding
 from hetertrain_lab.reports.report import ALONE_ALL, ALONE_OWN, POOLED, Report
-from hetertrain_lab.sim.step_log import TrainingCurves
+from hetertrain_lab.sim.learning.step_log import TrainingCurves
+from hetertrain_lab.trial.analysis.verdict import Verdict, job_command, try_command
+from hetertrain_lab.trial.checks.dry_run import HUB_FILES
+from hetertrain_lab.trial.checks.probe import Probe
 from hetertrain_lab.trial.comparison import Chosen
 from hetertrain_lab.trial.data import TrialData
 from hetertrain_lab.trial.fleet import FLEET, Curves
 from hetertrain_lab.trial.model_file import MODEL_FILE
-from hetertrain_lab.trial.probe import Probe
-from hetertrain_lab.trial.rehearsal import HUB_FILES
 from hetertrain_lab.trial.settings import TrialSettings
-from hetertrain_lab.trial.verdict import Verdict, job_command, try_command
 
 LABELS = {"alone_mean": ALONE_ALL, "alone_own": ALONE_OWN, "fleet": FLEET, "pooled": POOLED}
 

@@ -8,36 +8,36 @@ from functools import cached_property
 from math import floor, inf
 from time import process_time
 
-from hetertrain.cli.progress import track
-from hetertrain.core.batch_norm.watch import Status
-from hetertrain.core.messages import NodeState
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.results.collapse import collapse_warnings
-from hetertrain.core.results.evaluation import Headline
-from hetertrain.core.results.evaluation import Result as NodeResult
-from hetertrain.errors import TaskError
-from hetertrain.task import Batch
-from hetertrain.text import many
+from hetertrain._cli.progress import track
+from hetertrain._task import Batch
+from hetertrain_cloud.decisions.batch_norm_watch import Status
 from hetertrain_cloud.forecast.costs import Costs
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
+from hetertrain_core.base.errors import TaskError
+from hetertrain_core.base.text import many
+from hetertrain_core.evaluation.collapse import collapse_warnings
+from hetertrain_core.evaluation.evaluation import Headline
+from hetertrain_core.evaluation.evaluation import Result as NodeResult
+from hetertrain_core.protocol.messages import NodeState
+from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.reports.report import Report, Run, by_reason, evaluation_warnings
 from hetertrain_lab.sim.fleet import Result
-from hetertrain_lab.sim.pooling import feed
+from hetertrain_lab.sim.learning.pooling import feed
+from hetertrain_lab.sim.learning.step_log import StepLog, TrainingCurves
 from hetertrain_lab.sim.processes import VehicleProcess
 from hetertrain_lab.sim.refusals import ExplainedFleet
 from hetertrain_lab.sim.scenario import Scenario, Vehicles, parse_scenario, plan_vehicles
 from hetertrain_lab.sim.simulator import memory_directory
-from hetertrain_lab.sim.step_log import StepLog, TrainingCurves
 from hetertrain_lab.sim.traffic import over_days
 from hetertrain_lab.sim.world import Evaluation
+from hetertrain_lab.trial.checks.probe import Probe
+from hetertrain_lab.trial.checks.updates import UPDATES_MIN, Updates, count_updates
 from hetertrain_lab.trial.gap import Scale
 from hetertrain_lab.trial.options import read_options
-from hetertrain_lab.trial.probe import Probe
 from hetertrain_lab.trial.timing import Timing
-from hetertrain_lab.trial.updates import UPDATES_MIN, Updates, count_updates
-from hetertrain_vehicle.training.schedules import Progress
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_vehicle.trainer.optimizer.schedules import Progress
+from hetertrain_vehicle.trainer.trainer import Trainer
 
 RATES = (1e6, 100e6)
 """The fleet's slowest and fastest link, in bits per second."""

@@ -13,8 +13,8 @@ from uuid import UUID
 import numpy as np
 import pandas as pd
 
-from hetertrain.errors import SettingsError
-from hetertrain_lab.sim.dealing import numbers_rows
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_lab.sim.learning.dealing import numbers_rows
 
 _WHOLE_AS_TEXT = (
     *(str, Number, np.bool_, np.datetime64, date, time, timedelta, Enum, PurePath, UUID),

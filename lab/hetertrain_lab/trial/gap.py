@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from math import isfinite
 from statistics import median
 
-from hetertrain.core.results.evaluation import Headline, perfect_value
+from hetertrain_core.evaluation.evaluation import Headline, perfect_value
 from hetertrain_lab.reports.report import format_number
 
 CLEAR_SHARE = 0.05

@@ -9,11 +9,11 @@ import numpy as np
 from safetensors.numpy import save
 from torch import nn
 
-from hetertrain.core.model import Checkpoint
-from hetertrain.storage.outputs import check_entries, replacing
-from hetertrain.task import FROZEN_KEY, PARAMETERS_KEY, build_model, write_tensors
-from hetertrain.task.names import names_metadata
-from hetertrain_lab.trial.probe import Probe
+from hetertrain._task import FROZEN_KEY, PARAMETERS_KEY, build_model, write_tensors
+from hetertrain._task.names import names_metadata
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.storage.outputs import check_entries, replacing
+from hetertrain_lab.trial.checks.probe import Probe
 
 MODEL_FILE = "best-model.safetensors"
 

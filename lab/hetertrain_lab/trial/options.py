@@ -7,10 +7,10 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from hetertrain.errors import SettingsError
-from hetertrain.task.failures import describe
-from hetertrain.text import printable, suggestion
-from hetertrain_cloud.options import PRESET_OPTIONS, JobOptions
+from hetertrain._task.failures import describe
+from hetertrain_cloud.schemas.options.job_options import PRESET_OPTIONS, JobOptions
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.base.text import printable, suggestion
 
 NAMES = (
     "policy",

@@ -11,9 +11,9 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from hetertrain.ota.spare import spare_process
-from hetertrain.startup import preload
-from hetertrain.transport.mosquitto import raise_open_files_limit
+from hetertrain._sandbox.spare import spare_process
+from hetertrain_core.base.startup import preload
+from hetertrain_core.transport.brokers.mosquitto import raise_open_files_limit
 
 OPEN_FILES = 10_240
 """Each simulated vehicle keeps files open. macOS starts with 256, and may refuse more than this."""
@@ -34,8 +34,8 @@ def prepared_process() -> Iterator[None]:
     raise_open_files_limit(OPEN_FILES)
     gc.set_threshold(OBJECTS_PER_COLLECTION)
     with ExitStack() as processes:
-        preload("torch", "hetertrain_vehicle.training.rehearsal")
-        from hetertrain_vehicle.training.eager_optimizers import defer_compiler
+        preload("torch", "hetertrain_vehicle.dry_run.stages")
+        from hetertrain_vehicle.trainer.optimizer.eager_optimizers import defer_compiler
 
         defer_compiler()
         if forks:

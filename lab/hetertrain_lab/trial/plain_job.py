@@ -7,17 +7,17 @@ from dataclasses import replace
 from math import ceil, inf
 from statistics import fmean
 
-from hetertrain.cli.progress import track
-from hetertrain.core.results.evaluation import Headline, Result, summarise
-from hetertrain.errors import TaskError
+from hetertrain._cli.progress import track
 from hetertrain_cloud.forecast.activity import Workload
 from hetertrain_cloud.forecast.costs import estimate
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS
-from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.schemas.options.job_options import JobOptions
+from hetertrain_core.base.errors import TaskError
+from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
 from hetertrain_lab.reports.privacy_report import Outcome
-from hetertrain_lab.sim.fleet_task import Selection
+from hetertrain_lab.sim.learning.fleet_task import Selection
 from hetertrain_lab.sim.simulator import memory_directory
-from hetertrain_lab.trial.probe import Probe
+from hetertrain_lab.trial.checks.probe import Probe
 from hetertrain_lab.trial.timing import DAYS_STEP_SECONDS_MIN
 from hetertrain_lab.trial.turns import TurnLoop
 

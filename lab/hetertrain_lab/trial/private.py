@@ -15,9 +15,15 @@ from typing import Any
 import numpy as np
 from pydantic import ValidationError
 
-from hetertrain.cli.progress import track
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.results.evaluation import (
+from hetertrain._cli.progress import track
+from hetertrain._task import Node
+from hetertrain._task.private import examine
+from hetertrain_cloud.forecast.costs import rounded
+from hetertrain_cloud.key_holder.noise import simulated_noise
+from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions, length_warnings
+from hetertrain_core.base.errors import SettingsError, TaskError, TrainError
+from hetertrain_core.base.text import many, printable
+from hetertrain_core.evaluation.evaluation import (
     Headline,
     Result,
     Summary,
@@ -25,23 +31,17 @@ from hetertrain.core.results.evaluation import (
     choose_headline,
     summarise,
 )
-from hetertrain.errors import SettingsError, TaskError, TrainError
-from hetertrain.key_holder.noise import simulated_noise
-from hetertrain.privacy.accounting import DELTA
-from hetertrain.privacy.records import explain
-from hetertrain.task import Node
-from hetertrain.task.private import examine
-from hetertrain.text import many, printable
-from hetertrain_cloud.forecast.costs import rounded
-from hetertrain_cloud.privacy_options import PrivacyOptions, length_warnings
+from hetertrain_core.privacy.accounting import DELTA
+from hetertrain_core.privacy.records import explain
+from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.reports.privacy_report import Outcome, PrivacyReport, PrivateRun
 from hetertrain_lab.reports.report import format_number
-from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to
+from hetertrain_lab.sim.learning.fleet_task import FleetTask, attributed_to
+from hetertrain_lab.sim.learning.step_log import StepLog
 from hetertrain_lab.sim.private_fleet import JOB, PrivateFleet
-from hetertrain_lab.sim.step_log import StepLog
+from hetertrain_lab.trial.checks.probe import Probe
 from hetertrain_lab.trial.plain_job import run_plain_job, unpooled
-from hetertrain_lab.trial.probe import Probe
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_vehicle.trainer.trainer import Trainer
 
 RATE_FACTOR, RATES_MAX = 2.0, 5
 """The search for a server rate: its step, and how many it tries at most."""

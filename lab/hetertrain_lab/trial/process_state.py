@@ -15,7 +15,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from hetertrain.task.folders import TASK_FILE
+from hetertrain_core.base.folders import TASK_FILE
 
 IN_MEMORY = "hetertrain_tried_task"
 """The module in which a task that was given as a class is found."""
@@ -46,8 +46,8 @@ def _restore_libraries(undo: ExitStack) -> None:
     import numpy as np
     import torch
 
-    from hetertrain.logging import configured_briefly
-    from hetertrain_vehicle.training.schedules import restoring_schedulers
+    from hetertrain_core.base.logging import configured_briefly
+    from hetertrain_vehicle.trainer.optimizer.schedules import restoring_schedulers
 
     undo.callback(np.random.set_state, np.random.get_state())
     has_cuda = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hetertrain.acceptance import Finding
-from hetertrain.text import printable
+from hetertrain_core.base.acceptance import Finding
+from hetertrain_core.base.text import printable
 
 if TYPE_CHECKING:
     from torch import nn
@@ -66,7 +66,7 @@ class TrialResult:
         self._show(has_tables=True)
 
     def _show(self, *, has_tables: bool) -> None:
-        from hetertrain.cli.table import stdout_console
+        from hetertrain._cli.table import stdout_console
 
         console = stdout_console()
         rest = self._overview if has_tables else replace(self._overview, parts=())

@@ -17,12 +17,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from hetertrain.acceptance import Finding, sort_out, suspicion
-from hetertrain.cli.progress import track, working
-from hetertrain.text import printable
-from hetertrain.transport.mosquitto import raise_open_files_limit
+from hetertrain._cli.progress import track, working
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
-from hetertrain_cloud.privacy_options import PrivacyOptions
+from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions
+from hetertrain_core.base.acceptance import Finding, sort_out, suspicion
+from hetertrain_core.base.text import printable
+from hetertrain_core.transport.brokers.mosquitto import raise_open_files_limit
 from hetertrain_lab.demo.interrupts import listen_for_interrupts
 from hetertrain_lab.demo.references import Reference, References
 from hetertrain_lab.reports.overview import Part
@@ -40,10 +40,17 @@ from hetertrain_lab.reports.report import (
     overview,
     write_report,
 )
-from hetertrain_lab.sim.folders import Folders, find_folders
+from hetertrain_lab.sim.learning.folders import Folders, find_folders
 from hetertrain_lab.sim.scenario import GROUP_MAX, parse_scenario
 from hetertrain_lab.sim.traffic import Traffic, measured_traffic, projected_traffic
-from hetertrain_lab.trial.calibration_gain import calibration_gains
+from hetertrain_lab.trial.analysis.calibration_gain import calibration_gains
+from hetertrain_lab.trial.analysis.explanation import Explanation, explain, pooled_figure
+from hetertrain_lab.trial.analysis.forecast import Forecast, forecast
+from hetertrain_lab.trial.analysis.verdict import Verdict, judge_gap
+from hetertrain_lab.trial.checks.dry_run import library_findings, rehearsal_findings
+from hetertrain_lab.trial.checks.growth import growth_warnings
+from hetertrain_lab.trial.checks.probe import Probe, probe_task
+from hetertrain_lab.trial.checks.release_check import check_release
 from hetertrain_lab.trial.comparison import (
     Chosen,
     check_values,
@@ -61,26 +68,19 @@ from hetertrain_lab.trial.data import (
     reading_data,
 )
 from hetertrain_lab.trial.details import all_curves, comparison_details, outputs, run_details
-from hetertrain_lab.trial.explanation import Explanation, explain, pooled_figure
 from hetertrain_lab.trial.fleet import (
     FLEET,
     fleet_report,
     references_of,
     run_fleet,
 )
-from hetertrain_lab.trial.forecast import Forecast, forecast
-from hetertrain_lab.trial.growth import growth_warnings
 from hetertrain_lab.trial.model_file import check_model_file, write_model_file
 from hetertrain_lab.trial.own_process import OPEN_FILES
 from hetertrain_lab.trial.private import PrivateTrial, read_privacy
-from hetertrain_lab.trial.probe import Probe, probe_task
-from hetertrain_lab.trial.rehearsal import library_findings, rehearsal_findings
-from hetertrain_lab.trial.release_check import check_release
 from hetertrain_lab.trial.result import TrialResult
 from hetertrain_lab.trial.settings import SIZES, TrialSettings, check_settings
 from hetertrain_lab.trial.timing import SECONDS, Timing, plan_timing
 from hetertrain_lab.trial.turns import STEPS_FACTOR
-from hetertrain_lab.trial.verdict import Verdict, judge_gap
 
 NO_TRAFFIC = Traffic(None, "there is no forecast")
 type Tell = Callable[[Part], object]

@@ -11,8 +11,8 @@ from typing import Any
 
 from pydantic_core import to_jsonable_python
 
-from hetertrain.core.private import STEPS_MAX
-from hetertrain.errors import SettingsError
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.protocol.private import STEPS_MAX
 from hetertrain_lab.trial.options import read_options
 from hetertrain_lab.trial.process_state import IN_MEMORY
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from hetertrain_lab.trial.analysis.forecast import costs_of
 from hetertrain_lab.trial.fleet import Control, FleetRun, run_fleet
-from hetertrain_lab.trial.forecast import costs_of
 from hetertrain_lab.trial.turns import (
     STEPS_FACTOR_MAX,
     obstacle_to,

@@ -9,29 +9,29 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from hetertrain.core import algorithm
-from hetertrain.core.aggregation.bound import Start
-from hetertrain.core.batch_norm.reports import NO_NEWS
-from hetertrain.core.batch_norm.watch import Status
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.messages import TrainCommand, Trained, Update
-from hetertrain.core.model import Checkpoint, plain_integers
-from hetertrain.core.node.large_values import LargeValues
-from hetertrain.core.node.local_model import LocalModel
-from hetertrain.core.recipe import RECIPE
 from hetertrain_cloud.aggregator.journal import new_machine
 from hetertrain_cloud.aggregator.machine_options import (
     adapt_weights,
     apply_options,
     batch_norm_status,
 )
-from hetertrain_cloud.options import JobOptions
-from hetertrain_lab.sim.fleet_task import attributed_to
+from hetertrain_cloud.decisions.batch_norm_watch import Status
+from hetertrain_cloud.schemas.options.job_options import JobOptions
+from hetertrain_core.aggregation.bound import Start
+from hetertrain_core.learning import algorithm
+from hetertrain_core.learning.batch_norm.reports import NO_NEWS
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.learning.recipe import RECIPE
+from hetertrain_core.protocol.messages import TrainCommand, Trained, Update
+from hetertrain_core.protocol.model import Checkpoint, plain_integers
+from hetertrain_lab.sim.learning.fleet_task import attributed_to
 from hetertrain_lab.sim.refusals import Refusals
-from hetertrain_lab.trial.updates import Updates, summarise_updates
-from hetertrain_vehicle.training.orders import train_order
-from hetertrain_vehicle.training.schedules import Progress
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_lab.trial.checks.updates import Updates, summarise_updates
+from hetertrain_vehicle.trainer.optimizer.schedules import Progress
+from hetertrain_vehicle.trainer.orders import train_order
+from hetertrain_vehicle.trainer.trainer import Trainer
+from hetertrain_vehicle.worker.large_values import LargeValues
+from hetertrain_vehicle.worker.local_model import LocalModel
 
 RUN_ID = ""
 

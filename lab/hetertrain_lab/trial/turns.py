@@ -14,24 +14,24 @@ from pathlib import Path
 from statistics import fmean
 from time import process_time
 
-from hetertrain.cli.progress import track
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.results.evaluation import summarise
-from hetertrain.errors import TaskError
+from hetertrain._cli.progress import track
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_cloud.forecast.activity import Day
 from hetertrain_cloud.forecast.costs import Costs
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS
-from hetertrain_cloud.options import JobOptions
-from hetertrain_lab.sim.arrival import RELOAD_FACTOR
-from hetertrain_lab.sim.fleet_task import Selection
+from hetertrain_cloud.schemas.options.job_options import JobOptions
+from hetertrain_core.base.errors import TaskError
+from hetertrain_core.evaluation.evaluation import summarise
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_lab.sim.learning.arrival import RELOAD_FACTOR
+from hetertrain_lab.sim.learning.fleet_task import Selection
+from hetertrain_lab.sim.learning.trainers import Lesson
 from hetertrain_lab.sim.simulator import memory_directory
-from hetertrain_lab.sim.trainers import Lesson
 from hetertrain_lab.sim.world import Evaluation
+from hetertrain_lab.trial.checks.probe import Probe
 from hetertrain_lab.trial.fleet import EVALUATIONS, TURNS_MIN, FleetRun
-from hetertrain_lab.trial.probe import Probe
 from hetertrain_lab.trial.turn_job import TurnJob
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_vehicle.trainer.trainer import Trainer
 
 STEPS_MIN = 4000
 """A simulation should make this many steps after all of the sample's data has arrived."""

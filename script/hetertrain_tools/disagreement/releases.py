@@ -17,12 +17,12 @@ from statistics import fmean
 
 import numpy as np
 
-from hetertrain_lab.bench.harness import Results
-from hetertrain_lab.bench.learning.verdicts import fleet
-from hetertrain_lab.bench.learning.verdicts.car import NEW, OLD, Car, Course
-from hetertrain_lab.bench.learning.verdicts.cases import Agent, Case
-from hetertrain_lab.bench.learning.verdicts.metrics import Metric
-from hetertrain_lab.bench.learning.verdicts.sources import Values
+from hetertrain_bench.harness import Results
+from hetertrain_bench.learning.verdicts import fleet
+from hetertrain_bench.learning.verdicts.car import NEW, OLD, Car, Course
+from hetertrain_bench.learning.verdicts.cases import Agent, Case
+from hetertrain_bench.learning.verdicts.metrics import Metric
+from hetertrain_bench.learning.verdicts.sources import Values
 
 RELEASES = {12: 20, 30: 40, 300: 4}
 """For each pair, by the size of the fleet. Half of them have stages."""

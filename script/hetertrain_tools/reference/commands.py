@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from itertools import groupby
 from pathlib import PurePath
 
-from hetertrain import config
-from hetertrain.cli import Command, KeyValues, installed_commands
-from hetertrain.cli.command import SECOND_NAMES
-from hetertrain.cli.parser import build_parser, command_parsers
+from hetertrain._cli import Command, KeyValues, installed_commands
+from hetertrain._cli.command import SECOND_NAMES
+from hetertrain._cli.parser import build_parser, command_parsers
+from hetertrain_core.base import config
 from hetertrain_tools.reference.markdown import code, codes, link, sentence, table
 from hetertrain_tools.reference.repeats import Repeats
 

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import hetertrain_cloud
-from hetertrain import errors
-from hetertrain.acceptance import JOB_REFUSALS, RELEASE_REFUSALS, TASK_REFUSALS
-from hetertrain.cli import INTERRUPTED, OUTPUT_CLOSED
-from hetertrain.doctor.run import EXIT_CODES
-from hetertrain_cloud.operator.release_commands import NOTHING_TO_RELEASE_EXIT_CODE
+from hetertrain._cli import INTERRUPTED, OUTPUT_CLOSED
+from hetertrain._cli.doctor.run import EXIT_CODES
+from hetertrain_cloud.operator.releases.release_commands import NOTHING_TO_RELEASE_EXIT_CODE
 from hetertrain_cloud.text.refusal_help import EXPLANATIONS
+from hetertrain_core.base import errors
+from hetertrain_core.base.acceptance import JOB_REFUSALS, RELEASE_REFUSALS, TASK_REFUSALS
 from hetertrain_tools.reference.markdown import code, codes, prose, table
 from hetertrain_tools.reference.source import Function, calls, texts
 

@@ -15,18 +15,18 @@ from pathlib import Path
 from typing import Any
 
 import hetertrain
-from hetertrain.core import frames, messages
-from hetertrain.core.description import ModelDescription
-from hetertrain.core.reasons import Code, OffsetFailure, Refusal
-from hetertrain.core.results.pooling import Kind, Statistic
-from hetertrain.core.rules.recording import Status
-from hetertrain.ota import difference
-from hetertrain.ota.field_error import Window
-from hetertrain.ota.release import Manifest
-from hetertrain.ota.shadow import Paired, Reference
-from hetertrain.ota.standing import ReasonCode, Standing
-from hetertrain.wire.files import FileName
-from hetertrain.wire.node.received import Cause
+from hetertrain_core.base.reasons import Code, OffsetFailure, Refusal
+from hetertrain_core.evaluation.pooling import Kind, Statistic
+from hetertrain_core.link.uplink.received import Cause
+from hetertrain_core.protocol import frames, messages
+from hetertrain_core.protocol.description import ModelDescription
+from hetertrain_core.protocol.exchanges.files import FileName
+from hetertrain_core.protocol.rules.recording import Status
+from hetertrain_core.releases.canary.production_error import Window
+from hetertrain_core.releases.canary.shadow import Paired, Reference
+from hetertrain_core.releases.files import difference
+from hetertrain_core.releases.release import Manifest
+from hetertrain_core.releases.standing import ReasonCode, Standing
 from hetertrain_tools.reference import public
 from hetertrain_tools.reference.markdown import code, codes, prose, sentence, table
 
@@ -272,7 +272,7 @@ def _heading(kind: type) -> Iterator[str]:
 
 def _definitions(kind: type) -> list[public.Definition]:
     """Return the source of a class, and then that of its bases in this project."""
-    ours = (each for each in kind.__mro__ if each.__module__.startswith("hetertrain."))
+    ours = (each for each in kind.__mro__ if each.__module__.startswith("hetertrain"))
     return list(filter(None, (public.find(each.__module__, each.__name__) for each in ours)))
 
 

@@ -12,7 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 
 MODULES = ("hetertrain", "hetertrain.metrics", "hetertrain.site")
-PREFIXES = ("hetertrain.", "hetertrain_lab.")
+PREFIXES = ("hetertrain.", "hetertrain_core.", "hetertrain_lab.")
 INTERNAL = {
     "Log.clock_start",
     "Log.first_midnight",

@@ -8,19 +8,19 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from hetertrain import config
-from hetertrain.cli import installed_commands
-from hetertrain.core.pacing.period import FIRST_SECONDS
-from hetertrain.core.recipe import RECIPE
-from hetertrain.core.strategies import AUTO
-from hetertrain.service import ConnectionSettings
-from hetertrain.text import many
+from hetertrain._cli import installed_commands
 from hetertrain_cloud.aggregator.service import AggregatorSettings
-from hetertrain_cloud.console.specification import SHOWN_BOUND_MAX
-from hetertrain_cloud.control.training.jobs import JobSpecification, presets
-from hetertrain_cloud.option_kinds import Applies, declarations
-from hetertrain_cloud.options import JobOptions
-from hetertrain_cloud.privacy_options import PrivacyOptions
+from hetertrain_cloud.console.widgets.specification import SHOWN_BOUND_MAX
+from hetertrain_cloud.control.jobs.jobs import JobSpecification, presets
+from hetertrain_cloud.schemas.options.job_options import JobOptions
+from hetertrain_cloud.schemas.options.option_kinds import Applies, declarations
+from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions
+from hetertrain_core.aggregation.pacing.period import FIRST_SECONDS
+from hetertrain_core.base import config
+from hetertrain_core.base.text import many
+from hetertrain_core.learning.recipe import RECIPE
+from hetertrain_core.learning.strategies import AUTO
+from hetertrain_core.link.service import ConnectionSettings
 from hetertrain_tools.reference.markdown import code, codes, sentence, table
 
 INTRODUCTION = f"""# Settings and job options

@@ -7,7 +7,7 @@ splits the batches, and ``join`` connects the node to a job.
 
 from hetertrain.site import devices
 from hetertrain.site.plan import Placement, Plan
-from hetertrain.systems import require_linux
+from hetertrain_core.base.systems import require_linux
 
 require_linux("hetertrain.site")  # The imports below would fail less clearly on Windows.
 

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
-from hetertrain.errors import NoDataError, TrainError
 from hetertrain.site import ranks
+from hetertrain_core.base.errors import NoDataError, TrainError
 
 Value = Tensor | tuple[Tensor, ...]
 """A layer's input or output. A tuple's items become the next layer's arguments."""

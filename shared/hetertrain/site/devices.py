@@ -10,8 +10,8 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 
-from hetertrain import hardware
-from hetertrain.errors import SettingsError
+from hetertrain_core.base import hardware
+from hetertrain_core.base.errors import SettingsError
 
 TORCH_MIN = "2.13"
 CPU = torch.device("cpu")

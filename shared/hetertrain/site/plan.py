@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from itertools import accumulate, combinations, pairwise
 from typing import NamedTuple
 
-from hetertrain.errors import SettingsError
+from hetertrain_core.base.errors import SettingsError
 
 TRAINED_COPIES = 4
 """A trained weight needs memory for itself, its gradient and Adam's two moments."""

@@ -23,8 +23,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from hetertrain import hardware
-from hetertrain.errors import SettingsError, TaskError
+from hetertrain._task.failures import describe
 from hetertrain.site import batches, devices, ranks
 from hetertrain.site.batches import Batch, Loss
 from hetertrain.site.plan import (
@@ -39,7 +38,8 @@ from hetertrain.site.plan import (
     micro_batches_for,
     step_seconds,
 )
-from hetertrain.task.failures import describe
+from hetertrain_core.base import hardware
+from hetertrain_core.base.errors import SettingsError, TaskError
 
 AGENT_COPIES = 6
 """Copies of the trained weights that an agent and the rank that talks to it hold."""

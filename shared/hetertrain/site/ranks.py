@@ -23,8 +23,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed.rendezvous import rendezvous
 
-from hetertrain.errors import SettingsError, SiteError
 from hetertrain.site import devices
+from hetertrain_core.base.errors import SettingsError, SiteError
 
 STEP_TIMEOUT_SECONDS = 60.0
 STEP_TIMEOUT_SECONDS_MIN = 2.0

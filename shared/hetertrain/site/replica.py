@@ -12,10 +12,10 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
-from hetertrain.errors import SettingsError, TrainError
+from hetertrain._task.buffer_copy import BufferCopy
 from hetertrain.site import batches, ranks
 from hetertrain.site.batches import Batch, Keep, Loss, Value
-from hetertrain.task.buffer_copy import BufferCopy
+from hetertrain_core.base.errors import SettingsError, TrainError
 
 RUNNING = ("running_mean", "running_var")
 

@@ -19,18 +19,18 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from hetertrain.arrays import layout_of_arrays
-from hetertrain.client.agent_process import AgentProcess
-from hetertrain.client.session import Checkpoint, Session
-from hetertrain.core.description import ModelDescription
-from hetertrain.core.layout import Array
-from hetertrain.core.messages import TrainCommand
-from hetertrain.errors import HetertrainError, TrainError
+from hetertrain._join.agent_process import AgentProcess
+from hetertrain._join.session import Checkpoint, Session
+from hetertrain._task.arrays import layout_of_arrays
+from hetertrain._task.proximal import ProximalTerm
 from hetertrain.site import ranks
 from hetertrain.site.replica import Replica, unwrapped
 from hetertrain.site.stage import Stage
 from hetertrain.site.weights import Weights
-from hetertrain.task.proximal import ProximalTerm
+from hetertrain_core.base.errors import HetertrainError, TrainError
+from hetertrain_core.learning.layout import Array
+from hetertrain_core.protocol.description import ModelDescription
+from hetertrain_core.protocol.messages import TrainCommand
 
 TRAINING_PER_EXCHANGE = 4.0
 """A site trains this many times as long as its ranks take to exchange their tensors."""

@@ -23,13 +23,13 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleInterleaved1F1B
 
-from hetertrain.errors import SettingsError, TrainError
+from hetertrain._task.buffer_copy import BufferCopy
 from hetertrain.site import batches, ranks
 from hetertrain.site.batches import Batch, Keep, Loss, Value
 from hetertrain.site.devices import CPU
 from hetertrain.site.plan import Plan, overlaps
 from hetertrain.site.profile import plan_site
-from hetertrain.task.buffer_copy import BufferCopy
+from hetertrain_core.base.errors import SettingsError, TrainError
 
 SCHEDULES_MAX = 3
 """A full batch needs one, and a short batch up to two. Each has its own receive buffers."""

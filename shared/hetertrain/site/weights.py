@@ -12,12 +12,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, distribute_tensor
 
-from hetertrain.core.description import Fingerprint, differing, fingerprint
-from hetertrain.core.layout import Array, ParameterLayout, check_patterns, matches
-from hetertrain.errors import LayoutError
+from hetertrain._task.tensors import COMPILED, FLOAT_BYTES, StateArrays, is_plain
 from hetertrain.site import ranks
 from hetertrain.site.devices import CPU
-from hetertrain.task.tensors import COMPILED, FLOAT_BYTES, StateArrays, is_plain
+from hetertrain_core.base.errors import LayoutError
+from hetertrain_core.learning.layout import Array, ParameterLayout, check_patterns, matches
+from hetertrain_core.protocol.description import Fingerprint, differing, fingerprint
 
 
 @dataclass(frozen=True, slots=True)

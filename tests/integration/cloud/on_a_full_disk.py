@@ -7,21 +7,21 @@ from types import SimpleNamespace
 
 import pytest
 
-from hetertrain.core.frames import unpack
-from hetertrain.core.messages import Assignment
-from hetertrain.ota.messages import Recall
-from hetertrain.ota.released import find_release
+from hetertrain._inference.released import find_release
 from hetertrain_cloud.backup.snapshot import files_in
 from hetertrain_cloud.control.db.room import Priority
-from hetertrain_cloud.server.orders import Orders
+from hetertrain_cloud.server.leader.orders import Orders
 from hetertrain_cloud.store.reserve import RESERVE_BYTES, RESERVE_FILE
+from hetertrain_core.protocol.frames import unpack
+from hetertrain_core.protocol.messages import Assignment
+from hetertrain_core.releases.messages import Recall
 from tests.support.cloud.centre import API
 from tests.support.cloud.control import JOB, control_plane
 from tests.support.cloud.releases import keep_versions
 from tests.support.cloud.rollouts import Cloud
 from tests.support.processes.over_the_air import create, write_data
 from tests.support.processes.production import Production
-from tests.support.tasks.exports import EXPORTS
+from tests.support.tasks.exported.exports import EXPORTS
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 

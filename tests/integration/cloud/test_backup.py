@@ -22,12 +22,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import inspect, select, text
 
-from hetertrain.cli import main
-from hetertrain.errors import BackupError, StoreError
-from hetertrain.ota.lifecycle import Phase
-from hetertrain.storage.database import LOCK_FILE, own_directory
-from hetertrain.storage.notes import seal
-from hetertrain.wire.model_content import VersionFloor
+from hetertrain._cli import main
 from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.aggregator.run_id import run_id_at
 from hetertrain_cloud.backup import create
@@ -35,22 +30,27 @@ from hetertrain_cloud.backup.archive import CHECKSUMS, ArchiveReader, ArchiveWri
 from hetertrain_cloud.backup.old_state import Revocations
 from hetertrain_cloud.backup.restore import restore, verify
 from hetertrain_cloud.backup.resume import INCOMPLETE_FILE, check_complete, take_up
-from hetertrain_cloud.control import users
+from hetertrain_cloud.control.access import users
+from hetertrain_cloud.control.access.pki.authority import Authority
+from hetertrain_cloud.control.access.pki.publisher_list import announced
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.publisher_tables import ListOfPublishers
 from hetertrain_cloud.control.db.tables import Job, Release, User, number_after
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.operations.forgetting import forget
-from hetertrain_cloud.control.ota import releases
-from hetertrain_cloud.control.pki.authority import Authority
-from hetertrain_cloud.control.pki.publisher_list import announced
+from hetertrain_cloud.control.releases import releases
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_core.base.errors import BackupError, StoreError
+from hetertrain_core.protocol.exchanges.model_content import VersionFloor
+from hetertrain_core.storage.database import LOCK_FILE, own_directory
+from hetertrain_core.storage.notes import seal
 from tests.support.builders import make_state
 from tests.support.cloud.backups import NOW, backup_of, quiet
 from tests.support.cloud.control import JOB, code, control_plane
-from tests.support.cloud.job_driver import LAYOUT, make_versions, start
+from tests.support.cloud.jobs.job_driver import LAYOUT, make_versions, start
 from tests.support.compat.stored import RELEASES, unpacked
 from tests.support.compat.stored_job import aggregator
 from tests.support.waiting import WAIT_SECONDS, wait_until

@@ -14,16 +14,16 @@ from paho.mqtt.enums import CallbackAPIVersion
 from sqlalchemy import event
 from sqlalchemy.exc import OperationalError
 
-from hetertrain.errors import StoreError
-from hetertrain.identity.security import make_request, read_key, utc_now
 from hetertrain_cloud.aggregator.file_service import FileService
 from hetertrain_cloud.cluster.lease import take_lease
+from hetertrain_cloud.control.access.pki.authority import Authority, write_own, write_server
 from hetertrain_cloud.control.api.brokers import WAIT_SECONDS_MAX
+from hetertrain_cloud.control.bucket import cache, placement
 from hetertrain_cloud.control.db.database import Database, set_timeouts
-from hetertrain_cloud.control.pki.authority import Authority, write_own, write_server
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.shared import cache, placement
 from hetertrain_cloud.server import service
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.identity.security import make_request, read_key, utc_now
 from tests.support.cloud.control import Bench, Clock
 from tests.support.cloud.shared_store import with_a_job
 from tests.support.servers.paho_loop import turn_loop

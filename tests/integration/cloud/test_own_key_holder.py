@@ -11,21 +11,21 @@ from contextlib import closing
 
 import pytest
 
-from hetertrain.cli import main
-from hetertrain.errors import KeyHolderError, PrivacyError, SettingsError
-from hetertrain.key_holder.client import KeyHolderClient
-from hetertrain.key_holder.holder import KeyHolder
-from hetertrain.privacy.plan import Scope, make_terms
-from hetertrain.storage.ledger import MemoryLedger
+from hetertrain._cli import main
 from hetertrain_cloud.backup.resume import take_up
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.key_holders import KeyHolders
+from hetertrain_cloud.key_holder.client import KeyHolderClient
+from hetertrain_cloud.key_holder.holder import KeyHolder
+from hetertrain_cloud.key_holder.key_holders import KeyHolders
+from hetertrain_core.base.errors import KeyHolderError, PrivacyError, SettingsError
+from hetertrain_core.privacy.plan import Scope, make_terms
+from hetertrain_core.storage.ledger import MemoryLedger
 from tests.support.cloud.control import Clock, control_plane
-from tests.support.cloud.stored_question import store_result
+from tests.support.cloud.stored_query import store_result
 from tests.support.paths import ROOT
 from tests.support.processes.over_the_air import write_data
 from tests.support.processes.production import HETERTRAIN, Production
-from tests.support.tasks.exports import EXPORTS
+from tests.support.tasks.exported.exports import EXPORTS
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 SCOPE = Scope(purpose="statistics", subject="q", digest="")

@@ -12,23 +12,23 @@ import pytest
 from sqlalchemy import delete, func, select
 from sqlalchemy.exc import DBAPIError
 
-from hetertrain.client.agent_process import LOG_BYTES_MAX, AgentProcess
-from hetertrain.core.frames import pack
-from hetertrain.logging import silent_logger
-from hetertrain.storage.store import FILE, Store
-from hetertrain.transport import mqtt
+from hetertrain._join.agent_process import LOG_BYTES_MAX, AgentProcess
 from hetertrain_cloud.control.db import audit
 from hetertrain_cloud.control.db.tables import AuditEntry, Claim, Session, Table, Token
+from hetertrain_cloud.control.jobs import jobs, models
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.training import jobs, models
 from hetertrain_cloud.control.upkeep import retention
 from hetertrain_cloud.store import thinning
 from hetertrain_cloud.store.checkpoints import checkpoint_path, kept_versions
 from hetertrain_cloud.store.history import LADDER, add_metrics, add_row
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.storage.store import FILE, Store
+from hetertrain_core.transport import mqtt
 from hetertrain_edge.relay.cell_orders import CellOrders
-from hetertrain_vehicle.ota.assignment import JOBS_KEPT
+from hetertrain_vehicle.releases.assignment import JOBS_KEPT
 from tests.support.builders import SilentLink, write_now
-from tests.support.cloud.job_driver import make_versions, start
+from tests.support.cloud.jobs.job_driver import make_versions, start
 from tests.support.nodes.assignments import choice, order
 from tests.support.paths import ROOT
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain import cli
+from hetertrain import _cli
 from hetertrain_cloud.store.history import JobHistory
 from tests.support.paths import ROOT
 from tests.support.processes.commands import Forked, run_program
@@ -229,10 +229,10 @@ def production_lines() -> list[str]:
 
 
 def test_each_command_of_production_by_hand_exists_with_its_flags() -> None:
-    commands = cli.installed_commands()
+    commands = _cli.installed_commands()
     lines = (shlex.split(line.partition(" > ")[0]) for line in production_lines())
     ours = [words[1:] for words in lines if words[0] == "hetertrain"]
-    parsed = {cli._parse(words, commands).command for words in ours}
+    parsed = {_cli._parse(words, commands).command for words in ours}
     assert parsed >= {"broker files", "cloud", "login", "job create", "vehicle enroll", "vehicle"}
 
 

@@ -18,8 +18,8 @@ import pytest
 from safetensors.numpy import load_file
 
 import hetertrain
-from hetertrain.transport.broker import EmbeddedBroker
-from hetertrain_lab.rivals.environment import FLOWER_VERSION
+from hetertrain_bench.rivals.environment import FLOWER_VERSION
+from hetertrain_core.transport.brokers.broker import EmbeddedBroker
 from tests.support.paths import ROOT
 from tests.support.programs import leave_out
 from tests.support.waiting import WAIT_SECONDS

@@ -14,7 +14,7 @@ from torch import nn
 from hetertrain import Task
 from tests.support.paths import ROOT
 from tests.support.processes.page import Page
-from tests.support.tasks.detectors import Listed
+from tests.support.tasks.exported.detectors import Listed
 
 pytestmark = pytest.mark.slow
 

@@ -14,8 +14,8 @@ import pytest
 from safetensors.numpy import load_file
 
 import hetertrain
-from hetertrain.errors import ControlError, StoreError
-from tests.support.modes import open_files
+from hetertrain_core.base.errors import ControlError, StoreError
+from tests.support.machine.modes import open_files
 from tests.support.paths import ROOT
 from tests.support.processes.page import Command, Page
 from tests.support.processes.quickstart import COMMANDS, PAGE

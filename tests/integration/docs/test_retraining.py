@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from hetertrain.ota.released import MANIFEST
+from hetertrain._inference.released import MANIFEST
 from tests.support.paths import ROOT
 from tests.support.processes.page import Page
 from tests.support.processes.terminal import Terminal, ask_until

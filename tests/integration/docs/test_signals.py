@@ -11,11 +11,11 @@ import pytest
 import torch
 
 import hetertrain
-from hetertrain.logs import cache_files
-from hetertrain.task import Node
-from hetertrain_cloud.operator import sample_logs
-from hetertrain_cloud.operator.new_task import TEMPLATE
-from hetertrain_lab.bench.cost.log_files import START, write_frames
+from hetertrain._data.logs import cache_files
+from hetertrain._task import Node
+from hetertrain_bench.cost.log_files import START, write_frames
+from hetertrain_cloud.operator.new import sample_logs
+from hetertrain_cloud.operator.new.new_task import TEMPLATE
 from tests.support.paths import ROOT
 from tests.support.processes.page import Page
 from tests.support.processes.terminal import Terminal, ask_until

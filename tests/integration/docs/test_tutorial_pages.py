@@ -7,12 +7,12 @@ from contextlib import ExitStack
 
 import pytest
 
-from hetertrain import cli
-from hetertrain.ota.record import Record
-from hetertrain.ota.rollout import fill_stage, step
-from hetertrain.ota.rollout_state import Rollout
-from hetertrain_cloud.control.ota.defaults import LATER_SHARES
-from hetertrain_cloud.operator.new_task import TEMPLATE
+from hetertrain import _cli
+from hetertrain_cloud.control.releases.create.defaults import LATER_SHARES
+from hetertrain_cloud.control.releases.rollout.rollout import fill_stage, step
+from hetertrain_cloud.control.releases.rollout.rollout_state import Rollout
+from hetertrain_cloud.operator.new.new_task import TEMPLATE
+from hetertrain_core.releases.record import Record
 from tests.support.paths import ROOT
 from tests.support.processes.page import Command, Page
 from tests.support.processes.terminal import Terminal
@@ -44,20 +44,20 @@ def test_a_tutorial_lists_the_real_files(page):
     ],
 )
 def test_each_command_exists_with_its_flags(page):
-    commands = cli.installed_commands()
+    commands = _cli.installed_commands()
     lines = (shlex.split(line.partition(" > ")[0]) for line in Page(page).commands)
     ours = [words[1:] for words in lines if words[0] == "hetertrain"]
-    parsed = {cli._parse(words, commands).command for words in ours}
+    parsed = {_cli._parse(words, commands).command for words in ours}
     assert parsed & {"job create", "release create"}
 
 
 @pytest.mark.slow
 def test_the_complete_task_of_the_guide_learns_the_sample_data(tmp_path, monkeypatch):
     from hetertrain import Node
-    from hetertrain_vehicle.training.trainer import Trainer
+    from hetertrain_vehicle.trainer.trainer import Trainer
 
     monkeypatch.chdir(tmp_path)
-    assert cli.main(["new", "fuel"]) == 0
+    assert _cli.main(["new", "fuel"]) == 0
     Page("how-to/task.md").save_files(tmp_path)
     task = runpy.run_path("task.py")["Fuel"]()
     node = Node(id="car-1", data_directory=tmp_path / "fuel/data/car-1")

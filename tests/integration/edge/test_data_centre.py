@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.wire.cells import CellAddress, CellList, ranked
+from hetertrain_core.protocol.exchanges.shards import CellAddress, CellList, ranked
 from tests.support.processes.data_centre import HOSTS, Centre
 from tests.support.processes.production import STEPPED
 from tests.support.waiting import WAIT_SECONDS, wait_until

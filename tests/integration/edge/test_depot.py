@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.identity.acl_folder import ACL_FILE
-from hetertrain.ota.released import find_release
-from hetertrain.ota.sandbox import weaknesses
+from hetertrain._inference.released import find_release
+from hetertrain._sandbox.sandbox import weaknesses
+from hetertrain_core.identity.acl_folder import ACL_FILE
 from tests.support.processes.depot import DEPOT, WithDepot
 from tests.support.processes.over_the_air import create, fleet_of, write_data
-from tests.support.tasks.exports import EXPORTS
+from tests.support.tasks.exported.exports import EXPORTS
 from tests.support.waiting import wait_until
 
 pytestmark = [

@@ -10,10 +10,10 @@ import httpx2
 import pytest
 from cryptography import x509
 
-from hetertrain.identity.security import read_certificate, read_key, utc_now
-from hetertrain.logging import silent_logger
-from hetertrain_edge.cell.check_ins import CheckIns, Instructed
-from hetertrain_edge.cell.settings import CellSettings
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.identity.security import read_certificate, read_key, utc_now
+from hetertrain_edge.shard.check_ins import CheckIns, Instructed
+from hetertrain_edge.shard.settings import CellSettings
 from tests.support.cloud.control import JOB, Bench
 
 NAME, HOST = "depot-1", "depot-1.example.org"

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from sqlalchemy import update
 
-from hetertrain.identity.security import read_certificate, utc_now
 from hetertrain_cloud.control.db.tables import Node
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_core.identity.security import read_certificate, utc_now
 from tests.support.processes.depot import DEPOT, HOST, WithDepot
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import wait_until

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from hetertrain.ota.released import find_release
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
+from hetertrain._inference.released import find_release
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.transport import mqtt
 from tests.support.processes.production import STEPPED, Production, shipped_cell_mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
 

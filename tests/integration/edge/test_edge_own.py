@@ -14,14 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import JobOrder, NodeState
-from hetertrain.errors import SettingsError
-from hetertrain.transport import mqtt
-from hetertrain.transport.broker import EmbeddedBroker
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import JobOrder, NodeState
+from hetertrain_core.transport import mqtt
+from hetertrain_core.transport.brokers.broker import EmbeddedBroker
 from hetertrain_edge.service import EdgeService, EdgeSettings
 from tests.support.processes.commands import Forked
 from tests.support.processes.production import IMPROVING, improving_environment

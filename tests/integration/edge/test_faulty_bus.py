@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 from safetensors.torch import load_file
 
-from hetertrain.ota.released import find_release
-from hetertrain.ota.sandbox import weaknesses
+from hetertrain._inference.released import find_release
+from hetertrain._sandbox.sandbox import weaknesses
 from tests.support.processes.depot import DEPOT, WithDepot
 from tests.support.processes.over_the_air import create, fleet_of
-from tests.support.tasks import buses
+from tests.support.tasks.faulty import buses
 from tests.support.waiting import wait_until
 
 pytestmark = [

@@ -14,15 +14,15 @@ import numpy as np
 import onnxruntime
 import pytest
 
-from hetertrain.core.classes.shares import decode_shares
-from hetertrain.core.frames import unpack_as
-from hetertrain.core.messages import FleetClasses
-from hetertrain.ota.released import find_release
-from hetertrain.ota.sandbox import weaknesses
-from hetertrain.storage.store import FILE
+from hetertrain._inference.released import find_release
+from hetertrain._sandbox.sandbox import weaknesses
+from hetertrain_core.learning.classes.shares import decode_shares
+from hetertrain_core.protocol.frames import unpack_as
+from hetertrain_core.protocol.messages import FleetClasses
+from hetertrain_core.storage.store import FILE
 from tests.support.processes.depot import DEPOT, WithDepot
 from tests.support.processes.over_the_air import create, fleet_of
-from tests.support.tasks import marks
+from tests.support.tasks.faulty import marks
 from tests.support.waiting import wait_until
 
 pytestmark = [

@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from hetertrain.ota.released import find_release
-from hetertrain.ota.sandbox import weaknesses
+from hetertrain._inference.released import find_release
+from hetertrain._sandbox.sandbox import weaknesses
 from tests.support.processes.over_the_air import TASK, write_data
 from tests.support.processes.private_fleet import fleet as fleet
 from tests.support.servers.ports import reserve_port

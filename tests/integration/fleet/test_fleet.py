@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
-from hetertrain.cli import main
-from hetertrain.storage.store import FILE
-from hetertrain.transport import mqtt
-from hetertrain.transport.broker import EmbeddedBroker
-from hetertrain.wire.events import Outgoing
+from hetertrain._cli import main
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.storage.store import FILE
+from hetertrain_core.transport import mqtt
+from hetertrain_core.transport.brokers.broker import EmbeddedBroker
 from hetertrain_lab.demo.fleet import Fleet, FleetPlan, run_vehicle
 from hetertrain_lab.demo.monitor import Monitor
 from hetertrain_vehicle.settings import VehicleSettings

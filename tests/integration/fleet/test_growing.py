@@ -6,7 +6,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from hetertrain.ota.sandbox import weaknesses
+from hetertrain._sandbox.sandbox import weaknesses
 from tests.support.processes.production import Production
 from tests.support.waiting import wait_until
 

@@ -16,16 +16,16 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.core.aggregation.relay import contributors
-from hetertrain.core.messages import Content
-from hetertrain.storage.database import read_database
-from hetertrain.storage.inbox import records_since
-from hetertrain.storage.outbox import Outbox
-from hetertrain.storage.store import FILE, Store
-from hetertrain.task import layout_of, load_task
+from hetertrain._task import layout_of, load_task
 from hetertrain_cloud.aggregator.journal import read_record
 from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.store.history import LADDER, JobHistory
+from hetertrain_core.aggregation.relay import contributors
+from hetertrain_core.protocol.messages import Content
+from hetertrain_core.storage.database import read_database
+from hetertrain_core.storage.inbox import records_since
+from hetertrain_core.storage.outbox import Outbox
+from hetertrain_core.storage.store import FILE, Store
 from hetertrain_lab.demo.fleet import Fleet, FleetPlan
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until

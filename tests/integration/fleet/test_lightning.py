@@ -7,8 +7,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from hetertrain.ota.released import find_release
-from hetertrain.ota.sandbox import weaknesses
+from hetertrain._inference.released import find_release
+from hetertrain._sandbox.sandbox import weaknesses
 from tests.support.processes.production import Production
 from tests.support.waiting import wait_until
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
-from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_core.transport.brokers.broker import EmbeddedBroker
 from hetertrain_lab.demo.fleet import Fleet, FleetPlan
 from tests.support.tasks.models import plain_model
 from tests.support.waiting import WAIT_SECONDS, wait_until

@@ -8,12 +8,12 @@ from contextlib import ExitStack
 import httpx2
 import pytest
 
-from hetertrain.config import load
-from hetertrain.doctor.checks_link import check_advertised
-from hetertrain.identity.enrolment import note_advertised, renew
-from hetertrain.identity.known_brokers import BrokerAddress
-from hetertrain.identity.security import utc_now
-from hetertrain_cloud.control.pki.authority import Authority, write_server
+from hetertrain._cli.doctor.checks_link import check_advertised
+from hetertrain_cloud.control.access.pki.authority import Authority, write_server
+from hetertrain_core.base.config import load
+from hetertrain_core.identity.enrolment import note_advertised, renew
+from hetertrain_core.identity.known_brokers import BrokerAddress
+from hetertrain_core.identity.security import utc_now
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.paths import ROOT
 from tests.support.processes.production import Production

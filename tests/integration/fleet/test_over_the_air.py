@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 import hetertrain
-from hetertrain.ota.sandbox import weaknesses
+from hetertrain._sandbox.sandbox import weaknesses
 from tests.support.processes.commands import Forked
 from tests.support.processes.over_the_air import TASK, create, fleet_of, write_data
 from tests.support.processes.production import Production

@@ -9,14 +9,14 @@ import signal
 
 import pytest
 
-from hetertrain.ota.released import find_release
-from hetertrain.ota.sandbox import weaknesses
+from hetertrain._inference.released import find_release
+from hetertrain._sandbox.sandbox import weaknesses
 from tests.support.processes.over_the_air import write_data
 from tests.support.processes.private_fleet import fleet
 from tests.support.processes.production import Production
 from tests.support.servers.ports import reserve_port
 from tests.support.servers.tpm import tpm
-from tests.support.tasks.exports import EXPORTS
+from tests.support.tasks.exported.exports import EXPORTS
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 __all__ = ["fleet", "tpm"]

@@ -16,16 +16,16 @@ from typing import Any
 import pytest
 from safetensors.numpy import load_file
 
-from hetertrain.core.frames import pack
-from hetertrain.identity.enrolment import is_renewal_due, renew
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
-from hetertrain.wire.reports import LogLines
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import Node
 from hetertrain_cloud.control.nodes import events
 from hetertrain_cloud.server.service import now
+from hetertrain_core.identity.enrolment import is_renewal_due, renew
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.reports import LogLines
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.transport import mqtt
 from tests.support.processes.production import STEPPED, Production
 from tests.support.servers.postgres import Postgres
 from tests.support.waiting import WAIT_SECONDS, wait_until

@@ -14,16 +14,16 @@ import pytest
 from safetensors import safe_open
 from safetensors.numpy import load_file, save_file
 
-from hetertrain.ota.released import Released, find_release
-from hetertrain.ota.sandbox import weaknesses
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
+from hetertrain._inference.released import Released, find_release
+from hetertrain._sandbox.sandbox import weaknesses
 from hetertrain_cloud.control.broker.access import CONTROL
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.transport import mqtt
 from tests.support.processes.over_the_air import create, write_data
 from tests.support.processes.production import Production
-from tests.support.tasks.exports import EXPORTS
+from tests.support.tasks.exported.exports import EXPORTS
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [

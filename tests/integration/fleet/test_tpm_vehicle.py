@@ -6,11 +6,11 @@ from itertools import pairwise
 
 import pytest
 
-from hetertrain.identity.security import read_certificate, utc_now
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import Node
+from hetertrain_core.identity.security import read_certificate, utc_now
+from hetertrain_core.protocol import topics
+from hetertrain_core.transport import mqtt
 from tests.support.processes import commands
 from tests.support.processes.production import Production
 from tests.support.servers.tpm import SimulatedTpm, tpm

@@ -12,9 +12,9 @@ import pytest
 from safetensors.numpy import load_file, save_file
 
 import hetertrain
-from hetertrain.errors import AgentError
-from hetertrain.ota.released import find_release
-from hetertrain.ota.sandbox import weaknesses
+from hetertrain._inference.released import find_release
+from hetertrain._sandbox.sandbox import weaknesses
+from hetertrain_core.base.errors import AgentError
 from tests.support.paths import ROOT
 from tests.support.processes.production import Production
 from tests.support.waiting import WAIT_SECONDS, wait_until
@@ -42,7 +42,7 @@ HELD_OUT = np.concatenate([rows[rows[:, 0] % 5 == 0] for rows in CARS.values()])
 @pytest.fixture(scope="module")
 def warm():
     """A model that predicts 0."""
-    model = hetertrain.task.load_task(str(TASK)).model(None)
+    model = hetertrain._task.load_task(str(TASK)).model(None)
     for parameter in model[-1].parameters():
         parameter.data.zero_()
     return {name: tensor.numpy() for name, tensor in model.state_dict().items()}

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.errors import HetertrainError
-from hetertrain.identity.control import ControlClient
-from hetertrain.identity.enrolment import AUTHORITY_FILE
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.operator.transport import Client
+from hetertrain_core.base.errors import HetertrainError
+from hetertrain_core.identity.control import ControlClient
+from hetertrain_core.identity.enrolment import AUTHORITY_FILE
 from hetertrain_lab.demo import console_demo, rollouts
 from hetertrain_lab.demo.console_demo import ConsoleDemo, run_console_demo, running_console
 from hetertrain_lab.demo.run import DemoSettings

@@ -13,10 +13,10 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from hetertrain.errors import SettingsError, TaskError
-from hetertrain.ota.sandbox import weaknesses
-from hetertrain.task import find_task
-from hetertrain_lab.sim.dealing import deal_table
+from hetertrain._sandbox.sandbox import weaknesses
+from hetertrain._task import find_task
+from hetertrain_core.base.errors import SettingsError, TaskError
+from hetertrain_lab.sim.learning.dealing import deal_table
 from tests.support.waiting import WAIT_SECONDS
 
 TASK = """

@@ -18,8 +18,9 @@ import pytest
 import yaml
 from prometheus_client import CollectorRegistry, Gauge
 
-from hetertrain import cli, config
-from hetertrain_cloud.key_holders import KeyHolders
+from hetertrain import _cli
+from hetertrain_cloud.key_holder.key_holders import KeyHolders
+from hetertrain_core.base import config
 from tests.support.cloud.control import control_plane
 from tests.support.processes.commands import ROOT
 from tests.support.programs import from_conda_forge
@@ -199,7 +200,7 @@ def test_an_upgrade_ends_broker_and_control_planes_only_once_new_ones_are_ready(
 
 def parsed(name: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """Return each container's arguments and settings, as ``hetertrain`` reads them in pod 0."""
-    commands, found, warnings = cli.installed_commands(), {}, []
+    commands, found, warnings = _cli.installed_commands(), {}, []
     monkeypatch.setattr(config, "warn", warnings.extend)
     files = rendered(name)["ConfigMap", "cell"]["data"]
     (folder / "cell.toml").write_text(files.get("hetertrain-cell-0.toml", ""))
@@ -213,8 +214,8 @@ def parsed(name: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str
                     value = each.get("value", "$(POD_NAME)")
                     pod_name = f"{workload['metadata']['name']}-0"
                     patch.setenv(each["name"], value.replace("$(POD_NAME)", pod_name))
-                arguments = cli._parse(words, commands)
-                cli._load_settings(arguments, commands)
+                arguments = _cli._parse(words, commands)
+                _cli._load_settings(arguments, commands)
             mounts = [mount["mountPath"] for mount in container["volumeMounts"]]
             for each in container["env"]:
                 if (value := each.get("value", "")).startswith("/"):

@@ -5,12 +5,12 @@ import sys
 
 import pytest
 
-from hetertrain.errors import TaskError
-from hetertrain.ota.rehearsal import Rehearsal, rehearse
-from hetertrain.ota.task_process import try_task
-from hetertrain.systems import MACOS, WINDOWS
-from tests.support.kernels import at_python_start
-from tests.support.other_systems import start_code
+from hetertrain._sandbox.dry_run import Rehearsal, rehearse
+from hetertrain._sandbox.task_process import try_task
+from hetertrain_core.base.errors import TaskError
+from hetertrain_core.base.systems import MACOS, WINDOWS
+from tests.support.machine.kernels import at_python_start
+from tests.support.machine.other_systems import start_code
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_SECONDS
 
@@ -62,7 +62,7 @@ def test_a_package_from_elsewhere_is_not_imported_on_macos(monkeypatch, tmp_path
 
 ORPHAN = f"""
 import os, signal, time
-from hetertrain.service import end_with_process
+from hetertrain_core.link.service import end_with_process
 reading, writing = os.pipe()
 if os.fork():
     os.close(writing)

@@ -24,19 +24,19 @@ from typing import Any
 import can
 import pytest
 
-from hetertrain.core.frames import pack, unpack_as
-from hetertrain.core.messages import JobOrder, NodeState
-from hetertrain.core.rules.eligibility import Value
-from hetertrain.live import table as table_module
-from hetertrain.live.sources import open_source
-from hetertrain.live.table import LATE_SECONDS, SignalsHeard, SignalTable
-from hetertrain.storage.outbox import read_pending
-from hetertrain.storage.store import FILE
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
+from hetertrain._data.live import table as table_module
+from hetertrain._data.live.sources import open_source
+from hetertrain._data.live.table import LATE_SECONDS, SignalsHeard, SignalTable
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack, unpack_as
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import JobOrder, NodeState
+from hetertrain_core.protocol.rules.eligibility import Value
+from hetertrain_core.storage.outbox import read_pending
+from hetertrain_core.storage.store import FILE
+from hetertrain_core.transport import mqtt
 from hetertrain_lab.demo.monitor import Monitor
-from hetertrain_vehicle.saved_progress import SavedVector
+from hetertrain_vehicle.driver.saved_progress import SavedVector
 from tests.support.logs.can_bus import DBC, frame
 from tests.support.processes.commands import Forked
 from tests.support.processes.first_model import aggregator_of
@@ -50,7 +50,7 @@ TASK = ["--task", "hetertrain_lab.driving:DrivingTask"]
 HASTY = (
     sys.executable,
     "-c",
-    "import sys; from hetertrain import cli; from hetertrain_vehicle import link; "
+    "import sys; from hetertrain import _cli as cli; from hetertrain_vehicle.link import link; "
     "link.LOOK_SECONDS = link.LISTEN_SECONDS = 4.0; link.RETURN_SECONDS = 0.0; "
     "sys.exit(cli.main())",
 )

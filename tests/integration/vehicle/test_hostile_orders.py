@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import Assignment
-from hetertrain.transport.mqtt import Endpoint
-from hetertrain.transport.trial_client import TrialClient
-from hetertrain.wire import topics
-from hetertrain_vehicle.ota.stored_assignment import FILE
+from hetertrain._cli.broker_check.stepwise_client import TrialClient
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.messages import Assignment
+from hetertrain_core.transport.mqtt import Endpoint
+from hetertrain_vehicle.releases.stored_assignment import FILE
 from tests.support.compat.stored import files
 from tests.support.nodes.assignments import order
 from tests.support.nodes.owners_files import OWNERS_FILES, furnish

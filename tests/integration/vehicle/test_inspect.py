@@ -17,11 +17,15 @@ import numpy as np
 import pytest
 import torch
 
-from hetertrain import codec
-from hetertrain.cli import main
-from hetertrain.codec import announced_size
-from hetertrain.core.frames import header_of, unpack, unpack_as
-from hetertrain.core.messages import (
+from hetertrain._cli import main
+from hetertrain_core import codec
+from hetertrain_core.base.errors import PayloadError
+from hetertrain_core.codec import announced_size
+from hetertrain_core.learning.moments import decode_summary
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.files import FileRequest
+from hetertrain_core.protocol.frames import header_of, unpack, unpack_as
+from hetertrain_core.protocol.messages import (
     Begin,
     Chunk,
     Flushed,
@@ -31,13 +35,9 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
-from hetertrain.core.moments import decode_summary
-from hetertrain.errors import PayloadError
-from hetertrain.storage.outbox import read_pending
-from hetertrain.storage.store import FILE as STORE
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.files import FileRequest
+from hetertrain_core.storage.outbox import read_pending
+from hetertrain_core.storage.store import FILE as STORE
+from hetertrain_core.transport import mqtt
 from tests.support.paths import ROOT
 from tests.support.processes.commands import Forked
 from tests.support.servers.mosquitto import Mosquitto
@@ -312,7 +312,7 @@ def test_a_payload_says_how_long_its_vector_is_and_cannot_say_too_much() -> None
 def test_a_dry_run_shows_the_scores_that_a_quantile_sends(run: Run, tmp_path: Path) -> None:
     task = (
         "--task",
-        "tests.unit.shared.core.test_pooled_metrics:Detector",
+        "tests.unit.library.metrics.test_pooled_metrics:Detector",
         "--state-directory",
         str(tmp_path),
     )

@@ -6,13 +6,13 @@ import multiprocessing
 import numpy as np
 import pytest
 
-from hetertrain.cli import main
-from hetertrain.transport.pipe import AgentEnd, TrainerReady
-from hetertrain_lab.bench.cost.log_files import write_frames, write_mcap
+from hetertrain._cli import main
+from hetertrain_bench.cost.log_files import write_frames, write_mcap
+from hetertrain_core.transport.pipes.pipe import AgentEnd, TrainerReady
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.training.trainer_process import TrainerProcess
-from tests.support.kernels import needs_sandbox
+from hetertrain_vehicle.trainer.process.trainer_process import TrainerProcess
 from tests.support.logs.drives import DBC, SUFFIXES, drive, unfinalised
+from tests.support.machine.kernels import needs_sandbox
 from tests.support.waiting import WAIT_SECONDS
 
 pytestmark = [pytest.mark.slow, needs_sandbox, pytest.mark.forks_tasks]
@@ -62,7 +62,9 @@ def test_a_sandboxed_trainer_decodes_once_and_its_skips_are_shown(tmp_path, monk
     (data / "damaged.blf").write_text("no log")
     (foreign := settings.directory / "scratch" / "decoded" / "another").mkdir(parents=True)
     # The tests' own process must not adopt what other tests leave behind.
-    monkeypatch.setattr("hetertrain_vehicle.training.trainer_process.adopt_orphans", lambda: None)
+    monkeypatch.setattr(
+        "hetertrain_vehicle.trainer.process.trainer_process.adopt_orphans", lambda: None
+    )
     trainers = TrainerProcess(multiprocessing.get_context("spawn"), settings, code)
     for expected in (1018, 18):
         try:

@@ -12,12 +12,12 @@ import pytest
 import torch
 from paho.mqtt.client import CallbackAPIVersion, Client
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Chunk
-from hetertrain.core.private import Call, PrivateState
-from hetertrain.privacy.plan import Scope, make_terms
-from hetertrain.task import Task, layout_of
-from hetertrain.wire import topics
+from hetertrain._task import Task, layout_of
+from hetertrain_core.privacy.plan import Scope, make_terms
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import Chunk
+from hetertrain_core.protocol.private import Call, PrivateState
 from tests.support.nodes.virtual_agent import HOLDER, JOB, RUN, model_frames
 from tests.support.paths import ROOT
 from tests.support.processes.commands import Forked

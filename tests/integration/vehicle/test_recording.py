@@ -3,7 +3,7 @@
 import can
 import pytest
 
-from hetertrain.ota.sandbox import weaknesses
+from hetertrain._sandbox.sandbox import weaknesses
 from tests.support.logs.can_bus import DBC, frame
 from tests.support.processes.production import Production
 from tests.support.waiting import wait_until

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.errors import TaskError
-from hetertrain.logging import last_lines
-from hetertrain.ota.task_process import export_task, try_task
-from hetertrain.transport.pipe import AgentEnd, TrainerReady
+from hetertrain._sandbox.task_process import export_task, try_task
+from hetertrain_core.base.errors import TaskError
+from hetertrain_core.base.logging import last_lines
+from hetertrain_core.transport.pipes.pipe import AgentEnd, TrainerReady
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.training.trainer_process import TrainerProcess
-from tests.support.kernels import at_python_start, cap_landlock, needs_sandbox
+from hetertrain_vehicle.trainer.process.trainer_process import TrainerProcess
+from tests.support.machine.kernels import at_python_start, cap_landlock, needs_sandbox
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = needs_sandbox
@@ -117,7 +117,9 @@ def test_a_trainer_holds_all_threads_and_its_loader_works_under_the_longest_name
     (settings.directory / "data").mkdir(parents=True)
     (settings.directory / "data" / "count").write_text("4")
     # The tests' own process must not adopt what other tests leave behind.
-    monkeypatch.setattr("hetertrain_vehicle.training.trainer_process.adopt_orphans", lambda: None)
+    monkeypatch.setattr(
+        "hetertrain_vehicle.trainer.process.trainer_process.adopt_orphans", lambda: None
+    )
     trainers = TrainerProcess(multiprocessing.get_context("spawn"), settings, code)
     try:
         with trainers.start() as pipe:

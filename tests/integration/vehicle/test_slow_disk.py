@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from hetertrain_cloud.store.history import JobHistory
-from tests.support.kernels import at_python_start
+from tests.support.machine.kernels import at_python_start
 from tests.support.processes.commands import HETERTRAIN
 from tests.support.processes.first_model import TASK, aggregator_of
 from tests.support.waiting import WAIT_SECONDS, wait_until
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.broker, pytest.mark.slow]
 WATCHED_DISK = """
 import os, threading, time
 from pathlib import Path
-from hetertrain.storage import counts
+from hetertrain_core.storage import counts
 
 counts.SAVE_SECONDS = 0.0
 syncs, fsync = Path({syncs!r}), os.fsync

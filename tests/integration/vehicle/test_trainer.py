@@ -14,23 +14,23 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.codec.payload import array
-from hetertrain.core.messages import TrainCommand, Trained
-from hetertrain.task.redaction import WITHHELD
-from hetertrain.transport.pipe import AgentEnd, TrainerReady
+from hetertrain._task.redaction import WITHHELD
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_core.codec.payload import array
+from hetertrain_core.protocol.messages import TrainCommand, Trained
+from hetertrain_core.transport.pipes.pipe import AgentEnd, TrainerReady
 from hetertrain_lab.demo.monitor import Monitor
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.training.trainer_process import TrainerProcess
+from hetertrain_vehicle.trainer.process.trainer_process import TrainerProcess
 from tests.support.paths import ROOT
 from tests.support.processes.commands import Forked
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.ports import reserve_port
-from tests.support.tasks.troubled_task import HANGS, MISSING
+from tests.support.tasks.faulty.troubled_task import HANGS, MISSING
 from tests.support.waiting import WAIT_SECONDS, has_ended, wait_until
 
-TROUBLED = "tests.support.tasks.troubled_task:TroubledTask"
-LOADER = "tests.support.tasks.troubled_task:LoaderTask"
+TROUBLED = "tests.support.tasks.faulty.troubled_task:TroubledTask"
+LOADER = "tests.support.tasks.faulty.troubled_task:LoaderTask"
 
 TASK = "hetertrain_lab.driving:DrivingTask"
 SIGNS = "tests.support.tasks.signs_task:SignsTask"

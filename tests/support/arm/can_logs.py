@@ -6,7 +6,7 @@ import re
 import struct
 from pathlib import Path
 
-from hetertrain_cloud.operator.sample_logs import START, USUAL_SPEEDS, sample_logs, trip
+from hetertrain_cloud.operator.new.sample_logs import START, USUAL_SPEEDS, sample_logs, trip
 
 # The second message has an extended identifier, and its signals lie beyond a classic frame's end.
 DBC = """VERSION ""

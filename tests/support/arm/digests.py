@@ -16,21 +16,22 @@ from pathlib import Path
 import msgpack
 import numpy as np
 
-from hetertrain import codec, is_held_out
-from hetertrain.codec import planes
-from hetertrain.core.aggregation.fleet_step import Apart
-from hetertrain.core.aggregation.momentum import Together, blocks_of
-from hetertrain.core.aggregation.orthogonal import Spectrum
-from hetertrain.core.aggregation.server_step import ServerOptimizer, server_step
-from hetertrain.core.layout import ParameterLayout, Vector
-from hetertrain.core.policy import WeightPolicy
-from hetertrain.core.strategies import StrategyConfig
-from hetertrain.ota.difference import pack_file, unpack_file
-from hetertrain.privacy import masking
-from hetertrain.privacy.correlation import fit_correlation
-from hetertrain.privacy.plan import Scope, make_terms
-from hetertrain.privacy.statistics import Column
-from hetertrain.upgrade.old_recipes import RECIPES
+from hetertrain import is_held_out
+from hetertrain_cloud.aggregator.upgrade.old_recipes import RECIPES
+from hetertrain_core import codec
+from hetertrain_core.aggregation.fleet_step import Apart
+from hetertrain_core.aggregation.momentum import Together, blocks_of
+from hetertrain_core.aggregation.orthogonal import Spectrum
+from hetertrain_core.aggregation.server_step import ServerOptimizer, server_step
+from hetertrain_core.codec import planes
+from hetertrain_core.learning.layout import ParameterLayout, Vector
+from hetertrain_core.learning.policy import WeightPolicy
+from hetertrain_core.learning.strategies import StrategyConfig
+from hetertrain_core.privacy import masking
+from hetertrain_core.privacy.correlation import fit_correlation
+from hetertrain_core.privacy.plan import Scope, make_terms
+from hetertrain_core.privacy.statistics import Column
+from hetertrain_core.releases.files.difference import pack_file, unpack_file
 
 CONTROL = "control: a cast of NaN"
 """x86-64 and aarch64 disagree on it, so the comparison must find this one to differ."""

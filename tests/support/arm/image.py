@@ -43,7 +43,7 @@ FILES = {
     "opt/hetertrain/pyvenv.cfg": "home = /opt/python/bin\n",
     "opt/hetertrain/lib/python3.14/site-packages/checkout.pth": "/checkout/site\n",
     "opt/hetertrain/bin/hetertrain": (
-        "#!/opt/hetertrain/bin/python\nfrom hetertrain.cli import main\n"
+        "#!/opt/hetertrain/bin/python\nfrom hetertrain._cli import main\n"
         "if __name__ == '__main__':\n    raise SystemExit(main())\n"
     ),
 }

@@ -15,26 +15,26 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
-from hetertrain.core.messages import ReleaseState
-from hetertrain.ota.packages import archive, digest_of, publish
-from hetertrain.ota.record import after_heartbeat
-from hetertrain.task.private import Suitability
-from hetertrain.wire.reports import LogLines
-from hetertrain_cloud.control import users
+from hetertrain._task.private import Suitability
+from hetertrain_cloud.control.access import users
+from hetertrain_cloud.control.access.pki.authority import write_server
+from hetertrain_cloud.control.access.sso import accounts
 from hetertrain_cloud.control.api.description import EXAMPLES_FILE
-from hetertrain_cloud.control.db.question_tables import Question
+from hetertrain_cloud.control.db.query_tables import Question
 from hetertrain_cloud.control.db.tables import Release, User
 from hetertrain_cloud.control.nodes.node_logs import NodeLogs
 from hetertrain_cloud.control.operations import jobs
-from hetertrain_cloud.control.ota import verdicts
-from hetertrain_cloud.control.pki.authority import write_server
-from hetertrain_cloud.control.sso import accounts
+from hetertrain_cloud.control.releases import verdicts
 from hetertrain_cloud.control.upkeep import release_files
-from hetertrain_cloud.key_holders import KeyHolders
+from hetertrain_cloud.key_holder.key_holders import KeyHolders
+from hetertrain_core.protocol.exchanges.reports import LogLines
+from hetertrain_core.protocol.messages import ReleaseState
+from hetertrain_core.releases.packages.packages import archive, digest_of, publish
+from hetertrain_core.releases.record import after_heartbeat
 from tests.support.builders import note_version
 from tests.support.cloud.centre import Centre
-from tests.support.cloud.comparisons import Rounds
 from tests.support.cloud.control import JOB, PASSWORD, TASK, control_plane, enrol, say
+from tests.support.cloud.jobs.comparisons import Rounds
 from tests.support.cloud.releases import signature
 from tests.support.cloud.rollouts import retry_body
 from tests.support.nodes.publishers import ANNA, LIST

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from hetertrain.core.frames import pack, unpack, unpack_as
-from hetertrain.identity.security import Signer, Verifier, load_or_make_key
-from hetertrain.key_holder.holder import describe_ledger
-from hetertrain.privacy.plan import read_plan
-from hetertrain.storage.ledger import LedgerFolder
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.questions import Question, Reply
-from hetertrain.wire.signing import signed
-from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE, OWN_LIFETIME
-from hetertrain_cloud.key_holders import KeyHolders
-from hetertrain_cloud.server.asker import Asker
-from hetertrain_edge.relay.cell_questions import CellQuestions
+from hetertrain_cloud.control.access.pki.authority import CERTIFICATE_FILE, OWN_LIFETIME
+from hetertrain_cloud.key_holder.holder import describe_ledger
+from hetertrain_cloud.key_holder.key_holders import KeyHolders
+from hetertrain_cloud.server.leader.asker import Asker
+from hetertrain_core.identity.security import Signer, Verifier, load_or_make_key
+from hetertrain_core.identity.signing import signed
+from hetertrain_core.privacy.plan import read_plan
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.queries import Question, Reply
+from hetertrain_core.protocol.frames import pack, unpack, unpack_as
+from hetertrain_core.storage.ledger import LedgerFolder
+from hetertrain_core.transport import mqtt
+from hetertrain_edge.relay.cell_queries import CellQuestions
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.cloud.control import say
-from tests.support.cloud.questions import light_agent, vehicle
+from tests.support.cloud.queries import light_agent, vehicle
 
 PATH = "/api/v1/questions"
 ASKED = {"name": "q", "file": "trips.csv", "epsilon": 50, "rows_cap": 4, "bins": 4}

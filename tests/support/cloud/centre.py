@@ -7,9 +7,9 @@ from typing import Any
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from hetertrain.identity.check_in import SIGNED_PREFIX, CheckIn
-from hetertrain.identity.security import load_or_make_key
-from hetertrain_cloud.control.upkeep.cell_list import CellWatch
+from hetertrain_cloud.control.upkeep.shard_list import CellWatch
+from hetertrain_core.identity.check_in import SIGNED_PREFIX, CheckIn
+from hetertrain_core.identity.security import load_or_make_key
 from tests.support.cloud.control import JOB, Bench
 
 API = "/api/v1"

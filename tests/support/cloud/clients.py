@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import httpx2
 
-from hetertrain.identity.control import ControlClient
 from hetertrain_cloud.operator.transport import Client
+from hetertrain_core.identity.control import ControlClient
 
 
 def api_client(http):

@@ -15,9 +15,9 @@ from nicegui.element import Element
 from nicegui.events import GenericEventArguments
 
 from hetertrain_cloud.console.client import ApiClient
-from hetertrain_cloud.console.forms import Field
-from hetertrain_cloud.console.list_screen import Table
 from hetertrain_cloud.console.view import Screen, View
+from hetertrain_cloud.console.widgets.forms import Field
+from hetertrain_cloud.console.widgets.list_screen import Table
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
 from tests.support.cloud.control import Bench
 

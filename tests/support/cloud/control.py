@@ -18,16 +18,16 @@ from argon2 import PasswordHasher
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
-from hetertrain.identity.security import load_or_make_key, make_request
-from hetertrain_cloud.control import users
+from hetertrain_cloud.control.access import users
+from hetertrain_cloud.control.access.pki.authority import Authority
 from hetertrain_cloud.control.api.app import build_app
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.readiness import DatabaseProbe
 from hetertrain_cloud.control.db.tables import Session, User
 from hetertrain_cloud.control.limiter import Limiter
 from hetertrain_cloud.control.nodes.live import LiveFleet
-from hetertrain_cloud.control.pki.authority import Authority
 from hetertrain_cloud.control.plane import Advertised, ControlPlane
+from hetertrain_core.identity.security import load_or_make_key, make_request
 from tests.support.builders import make_state
 
 PASSWORD = "correct horse battery"

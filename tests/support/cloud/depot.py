@@ -6,15 +6,21 @@ from dataclasses import replace
 
 import pytest
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.tiers import TIERS
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.cell_status import CellStatus, Relayed, StatusTaken, compressed, expanded
-from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.control.nodes import reported_cell
 from hetertrain_cloud.control.nodes.live import LiveFleet
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.cell_status import (
+    CellStatus,
+    Relayed,
+    StatusTaken,
+    compressed,
+    expanded,
+)
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.transport import mqtt
 from hetertrain_edge.relay.cell_report import CellReport
 from tests.support.builders import SilentLink, make_state
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import datetime
 from typing import Any
 
-from hetertrain.core.messages import NodeState
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.findings.diagnosis import Case
 from hetertrain_cloud.control.nodes.live import LiveFleet
+from hetertrain_core.protocol.messages import NodeState
 from tests.support.builders import make_state, make_status
 from tests.support.cloud.depot import relay
 

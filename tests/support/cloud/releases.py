@@ -13,13 +13,14 @@ from typing import Any
 import pytest
 from fastapi.testclient import TestClient
 
-from hetertrain.cli import main
-from hetertrain.core.model import Checkpoint
-from hetertrain.ota.packages import sign_release
-from hetertrain.task import build_model, layout_of, load_task, read_tensors
+from hetertrain._cli import main
+from hetertrain._task import build_model, layout_of, load_task, read_tensors
 from hetertrain_cloud.control.upkeep import release_files
-from hetertrain_cloud.operator import calls, publishing
+from hetertrain_cloud.operator import calls
+from hetertrain_cloud.operator.releases import publishing
 from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path, write_model
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.releases.packages.packages import sign_release
 from tests.support.builders import note_metrics, note_version
 from tests.support.cloud.clients import api_client
 from tests.support.cloud.control import JOB, TASK, Bench, enrol

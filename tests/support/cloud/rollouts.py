@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import base64
 
-from hetertrain.core.frames import unpack
-from hetertrain.core.messages import ReleaseState
-from hetertrain.ota.packages import sign_release
 from hetertrain_cloud.control import alerts
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import Release
-from hetertrain_cloud.control.ota import releases, shadows
+from hetertrain_cloud.control.releases import releases, shadows
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
+from hetertrain_core.protocol.frames import unpack
+from hetertrain_core.protocol.messages import ReleaseState
+from hetertrain_core.releases.packages.packages import sign_release
 from tests.support.cloud.control import Bench, enrol, say
 from tests.support.nodes.publishers import ANNA, LIST
 from tests.support.nodes.releases import as_shadow, make_release

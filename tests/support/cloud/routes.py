@@ -4,12 +4,12 @@ import json
 from dataclasses import replace
 from itertools import count
 
-from hetertrain import codec
-from hetertrain.core.aggregation.relay import bundle_of, sums_of
-from hetertrain.core.aggregation.update import Partial
-from hetertrain.core.events import Tick
-from hetertrain.core.frames import pack
-from hetertrain.core.policy import SYNC_PRESETS
+from hetertrain_core import codec
+from hetertrain_core.aggregation.relay import bundle_of, sums_of
+from hetertrain_core.aggregation.update import Partial
+from hetertrain_core.learning.policy import SYNC_PRESETS
+from hetertrain_core.protocol.events import Tick
+from hetertrain_core.protocol.frames import pack
 from tests.support.builders import SIZE, make_aggregator, seen
 
 

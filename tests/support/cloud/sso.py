@@ -10,13 +10,13 @@ import httpx2
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
-from hetertrain.identity.security import utc_now
 from hetertrain_cloud.console import sso
+from hetertrain_cloud.control.access.sso.rechecks import Round
+from hetertrain_cloud.control.access.sso.relying_party import RelyingParty
+from hetertrain_cloud.control.access.users import ROLES
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
-from hetertrain_cloud.control.sso.rechecks import Round
-from hetertrain_cloud.control.sso.relying_party import RelyingParty
 from hetertrain_cloud.control.sso_settings import SsoSettings
-from hetertrain_cloud.control.users import ROLES
+from hetertrain_core.identity.security import utc_now
 from tests.support.cloud.control import Bench
 from tests.support.servers.oidc import IdentityProvider
 from tests.support.waiting import WAIT_SECONDS

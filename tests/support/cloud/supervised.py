@@ -2,13 +2,13 @@
 
 from multiprocessing import Pipe
 
-from hetertrain.identity.security import utc_now
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.jobs import jobs
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.training import jobs
 from hetertrain_cloud.schemas.job_specification import JobSpecification
 from hetertrain_cloud.server.supervisor import Supervisor
+from hetertrain_core.identity.security import utc_now
 
 TASK = "hetertrain_lab.driving:DrivingTask"
 

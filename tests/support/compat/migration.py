@@ -9,13 +9,13 @@ from pathlib import Path
 
 import psycopg
 
-from hetertrain.identity.security import utc_now
 from hetertrain_cloud.cluster.migrate import migrate
+from hetertrain_cloud.control.access.pki.authority import Authority
+from hetertrain_cloud.control.bucket.cache import Cache
+from hetertrain_cloud.control.bucket.objects import Objects
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.pki.authority import Authority
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.shared.cache import Cache
-from hetertrain_cloud.control.shared.objects import Objects
+from hetertrain_core.identity.security import utc_now
 from tests.support.compat.stored import unpacked
 from tests.support.processes.cluster import MemoryBucket
 

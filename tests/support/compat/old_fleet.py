@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from hetertrain.upgrade.old_frames import Frame
+from hetertrain_core.storage.upgrade.old_frames import Frame
 from tests.support.compat.releases import Release
 from tests.support.paths import ROOT
 from tests.support.processes.production import Production

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.costs.plugin import SITE
 from tests.support.paths import PARTS, ROOT
+from tests.support.plugins.costs import SITE
 from tests.support.processes import commands
 from tests.support.waiting import WAIT_SECONDS
 

@@ -5,13 +5,13 @@ from functools import cache
 
 import pytest
 
-from hetertrain.storage.inbox import Inbox
-from hetertrain.storage.store import Store
 from hetertrain_cloud.aggregator.initial_model import from_task
 from hetertrain_cloud.aggregator.job_folder import prepare_job
 from hetertrain_cloud.aggregator.journal import repeat, restored
 from hetertrain_cloud.store.checkpoints import CheckpointStore
 from hetertrain_cloud.store.history import LADDER
+from hetertrain_core.storage.inbox import Inbox
+from hetertrain_core.storage.store import Store
 from tests.support.compat.old_fleet import TASK
 
 JOB = "jobs/fleet"

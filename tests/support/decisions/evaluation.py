@@ -6,21 +6,21 @@ from functools import cache
 import numpy as np
 
 from hetertrain import metrics
-from hetertrain.core.results.comparison import gain_over
-from hetertrain.core.results.divergence import Point, Score, find_divergence, has_drifted
-from hetertrain.core.results.evaluation import (
+from hetertrain_cloud.decisions.divergence import Point, Score, find_divergence, has_drifted
+from hetertrain_cloud.evaluation.harm import HARM_FACTOR
+from hetertrain_cloud.schemas.options.job_options import StopRule
+from hetertrain_core.evaluation.comparison import gain_over
+from hetertrain_core.evaluation.evaluation import (
     Headline,
     Result,
     choose_headline,
     is_better,
     summarise,
 )
-from hetertrain.core.results.metrics import Reading
-from hetertrain.core.results.outliers import AGREEMENT, compare, error_ratio, with_agreement
-from hetertrain.core.results.pooling import COUNT_MAX, Kind, Statistic, pool
-from hetertrain.wire.evaluation import checked
-from hetertrain_cloud.evaluation.harm import HARM_FACTOR
-from hetertrain_cloud.options import StopRule
+from hetertrain_core.evaluation.messages import checked
+from hetertrain_core.evaluation.outliers import AGREEMENT, compare, error_ratio, with_agreement
+from hetertrain_core.evaluation.pooling import COUNT_MAX, Kind, Statistic, pool
+from hetertrain_core.learning.metrics import Reading
 from tests.support.decisions.liar import HONEST, NAME
 
 MAE, RMSE = Headline("mae", "min"), Headline("rmse", "min")

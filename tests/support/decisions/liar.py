@@ -5,8 +5,8 @@ from contextlib import suppress
 from dataclasses import fields, replace
 from math import inf, nan
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.errors import FrameError
+from hetertrain_core.base.errors import FrameError
+from hetertrain_core.protocol.frames import pack, unpack
 
 NAME, *HONEST = CARS = [f"car-{index:02}" for index in range(100)]
 """The liar's name sorts first, so it wins wherever the first report is taken."""

@@ -2,19 +2,19 @@
 
 from datetime import UTC, datetime
 
-from hetertrain.core.messages import ReleaseState
-from hetertrain.ota.detections import Detections
-from hetertrain.ota.field_error import NO_WINDOW, Window
-from hetertrain.ota.fleet_comparison import best_evidence
-from hetertrain.ota.lifecycle import Phase
-from hetertrain.ota.release import UNCHECKED
-from hetertrain.ota.rollout import fill_stage, hear, step
-from hetertrain.ota.rollout_state import Rollout
-from hetertrain.ota.shadow import Paired, Reference
-from hetertrain.ota.standing import ReasonCode, Standing
 from hetertrain_cloud.control.db.origin import Origin
-from hetertrain_cloud.control.ota import field, shadows
-from hetertrain_cloud.schemas.field import FieldStatus
+from hetertrain_cloud.control.releases import production_error, shadows
+from hetertrain_cloud.control.releases.rollout.rollout import fill_stage, hear, step
+from hetertrain_cloud.control.releases.rollout.rollout_state import Rollout
+from hetertrain_cloud.decisions.fleet_comparison import best_evidence
+from hetertrain_cloud.decisions.lifecycle import Phase
+from hetertrain_cloud.schemas.production_error import FieldStatus
+from hetertrain_core.protocol.messages import ReleaseState
+from hetertrain_core.releases.canary.detections import Detections
+from hetertrain_core.releases.canary.production_error import NO_WINDOW, Window
+from hetertrain_core.releases.canary.shadow import Paired, Reference
+from hetertrain_core.releases.release import UNCHECKED
+from hetertrain_core.releases.standing import ReasonCode, Standing
 from tests.support.decisions.liar import CARS, HONEST, NAME
 
 DIGEST, FLEET, SECONDS = "1" * 64, {car: {} for car in CARS}, 6 * 3600.0
@@ -141,7 +141,9 @@ def _in_the_field(liar, watch, error):
         release.hear(NAME, false_state(liar))
         release.report(cars, lambda _: said)
         known = release.rollout, [], FLEET, release.records, status, now
-        status = field.assess(*known, origin=Origin.model_construct(metrics={"mae": 1.0}))
+        status = production_error.assess(
+            *known, origin=Origin.model_construct(metrics={"mae": 1.0})
+        )
     return status
 
 

@@ -6,29 +6,29 @@ from pathlib import Path
 
 import numpy as np
 
-from hetertrain.core.aggregation.moment_pool import MomentPool
-from hetertrain.core.batch_norm.layers import Layer
-from hetertrain.core.batch_norm.reports import Batches, encode_report
-from hetertrain.core.batch_norm.watch import Watch
-from hetertrain.core.classes.pool import ClassPool
-from hetertrain.core.classes.shares import decode_shares, encode_shares
-from hetertrain.core.events import NodeGone, Tick
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import GATEWAY_ROLE, NO_UPDATE, Mode, Need, News, NodeState
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.moments import Factors, decode_summary, encode_summary
-from hetertrain.core.pacing.budget import Budget
-from hetertrain.core.pacing.period import TIMINGS, Period
-from hetertrain.core.pacing.progress import Evidence
-from hetertrain.core.pacing.turns import Turns
-from hetertrain.core.policy import SYNC_PRESETS
-from hetertrain.core.recipe import DAY, RECIPE
-from hetertrain.core.results.collapse import collapse_warnings
-from hetertrain.core.tiers import TIERS
-from hetertrain.wire import topics
-from hetertrain.wire.server.downlink import Downlink
+from hetertrain_cloud.aggregator.merge.class_pool import ClassPool
+from hetertrain_cloud.aggregator.merge.moment_pool import MomentPool
+from hetertrain_cloud.decisions.batch_norm_watch import Watch
+from hetertrain_core.aggregation.pacing.budget import Budget
+from hetertrain_core.aggregation.pacing.period import TIMINGS, Period
+from hetertrain_core.aggregation.pacing.progress import Evidence
+from hetertrain_core.aggregation.pacing.turns import Turns
+from hetertrain_core.evaluation.collapse import collapse_warnings
+from hetertrain_core.learning.batch_norm.layers import Layer
+from hetertrain_core.learning.batch_norm.reports import Batches, encode_report
+from hetertrain_core.learning.classes.shares import decode_shares, encode_shares
+from hetertrain_core.learning.moments import Factors, decode_summary, encode_summary
+from hetertrain_core.learning.policy import SYNC_PRESETS
+from hetertrain_core.learning.recipe import DAY, RECIPE
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.events import NodeGone, Tick
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import GATEWAY_ROLE, NO_UPDATE, Mode, Need, News, NodeState
+from hetertrain_core.protocol.model import Checkpoint
 from tests.support.builders import make_aggregator, make_state, make_update
-from tests.support.cloud.job_driver import LAYOUT, start
+from tests.support.cloud.jobs.job_driver import LAYOUT, start
 from tests.support.decisions.liar import CARS, HONEST, NAME
 
 USUAL = {"invitation": 0, "need": Need.LEARNING, "awaits": NO_UPDATE, "heartbeat_seconds": 3600}

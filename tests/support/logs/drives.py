@@ -4,7 +4,7 @@ import struct
 
 import can
 
-from hetertrain_lab.bench.cost.log_files import START, write_frames
+from hetertrain_bench.cost.log_files import START, write_frames
 
 SUFFIXES = (".mf4", ".log", ".asc", ".blf")
 DBC = """VERSION ""

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 from hetertrain import read_log
-from hetertrain.errors import LogError
+from hetertrain_core.base.errors import LogError
 
 JUNE = 1_780_272_000
 """Midnight at the start of 1 June 2026."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hetertrain.core.messages import Assignment, WantedJob
-from hetertrain.logging import silent_logger
-from hetertrain_vehicle.ota.assignment import Choice
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.protocol.messages import Assignment, WantedJob
+from hetertrain_vehicle.releases.assignment import Choice
 from hetertrain_vehicle.settings import VehicleSettings
 
 TASK = "hetertrain_lab.driving:DrivingTask"

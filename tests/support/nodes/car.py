@@ -6,13 +6,13 @@ import random
 from collections.abc import Callable
 from pathlib import Path
 
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import Assignment, ReleaseState
-from hetertrain.logging import silent_logger
-from hetertrain.ota.downloads import Downloads
-from hetertrain.ota.messages import Alternatives, Recall, Release, Shadows
-from hetertrain.ota.released import find_release
-from hetertrain_vehicle.ota.releases import Releases
+from hetertrain._inference.released import find_release
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.messages import Assignment, ReleaseState
+from hetertrain_core.releases.files.downloads import Downloads
+from hetertrain_core.releases.messages import Alternatives, Recall, Release, Shadows
+from hetertrain_vehicle.releases.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.publishers import FINGERPRINT
 

@@ -7,15 +7,15 @@ from dataclasses import replace
 
 import numpy as np
 
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import Content, NodeState, Update
-from hetertrain.core.model import Checkpoint, Model
-from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig, Statistics
-from hetertrain.core.tiers import TIERS
-from hetertrain.wire import topics
-from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.server.downlink import Downlink
-from hetertrain.wire.signing import Check, Sign
+from hetertrain_core.identity.signing import Check, Sign
+from hetertrain_core.learning.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig, Statistics
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.messages import Content, NodeState, Update
+from hetertrain_core.protocol.model import Checkpoint, Model
 from tests.support.builders import merged
 
 PATIENT = replace(SYNC_PRESETS["sap"], sync_deadline_seconds=5.0)

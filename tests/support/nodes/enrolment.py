@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from hetertrain.identity.issued import Enrolment
+from hetertrain_core.identity.issued import Enrolment
 
 URL = "https://cloud.example.org:8443"
 

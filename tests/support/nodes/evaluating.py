@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from hetertrain.core.frames import pack
-from hetertrain.logging import silent_logger
-from hetertrain.ota.downloads import Downloads
-from hetertrain.wire.questions import ReplyTaken
-from hetertrain_vehicle.statistics import answering
-from hetertrain_vehicle.statistics.evaluations import Evaluations, Run
-from hetertrain_vehicle.statistics.questions import Answered, Questions
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.protocol.exchanges.queries import ReplyTaken
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.releases.files.downloads import Downloads
+from hetertrain_vehicle.queries import answering
+from hetertrain_vehicle.queries.evaluations import Evaluations, Run
+from hetertrain_vehicle.queries.queries import Answered, Questions
 
 
 class Evaluator:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import random
 
-from hetertrain.core.messages import NodeState
-from hetertrain.core.tiers import TIERS
-from hetertrain.ota.downloads import Downloads
-from hetertrain.ota.file_server import FileServer
-from hetertrain.ota.packages import digest_of
-from hetertrain.wire.events import Outgoing
-from hetertrain.wire.node.uplink import Uplink
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import NodeState
+from hetertrain_core.releases.files.downloads import Downloads
+from hetertrain_core.releases.files.file_server import FileServer
+from hetertrain_core.releases.packages.packages import digest_of
 
 CONTENT = random.Random(1).randbytes(1_000_000)
 NAME = digest_of(CONTENT)

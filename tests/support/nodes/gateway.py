@@ -7,17 +7,17 @@ from pathlib import Path
 
 import numpy as np
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Begin, Chunk, Verdict
-from hetertrain.core.model import Checkpoint, Model
-from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
-from hetertrain.core.tiers import TIERS
-from hetertrain.logging import silent_logger
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.server.downlink import Downlink
-from hetertrain.wire.transfer import content_digest
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.learning.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import Begin, Chunk, Verdict
+from hetertrain_core.protocol.model import Checkpoint, Model
+from hetertrain_core.protocol.transfer import content_digest
+from hetertrain_core.transport import mqtt
 from hetertrain_edge.driver import GatewayDriver
 from tests.support.builders import LAYOUT, SIZE, SilentLink, make_state, make_update
 

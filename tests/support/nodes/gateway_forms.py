@@ -14,24 +14,24 @@ from multiprocessing import Pipe
 from pathlib import Path
 from unittest.mock import patch
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import NodeState
-from hetertrain.core.results.evaluation import Result
-from hetertrain.identity.check_in import CellJob, Instructions
-from hetertrain.logging import silent_logger
-from hetertrain.ota.messages import Release
-from hetertrain.ota.packages import digest_of
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.cell_status import CellStatus, ReportWanted
-from hetertrain.wire.cells import CellPresence
-from hetertrain.wire.evaluation import EvaluationReport
-from hetertrain.wire.reports import LogLines
-from hetertrain_edge.cell.gateway import GatewaySettings
-from hetertrain_edge.relay.cell_presence import Shard
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.evaluation.evaluation import Result
+from hetertrain_core.evaluation.messages import EvaluationReport
+from hetertrain_core.identity.check_in import CellJob, Instructions
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.cell_status import CellStatus, ReportWanted
+from hetertrain_core.protocol.exchanges.reports import LogLines
+from hetertrain_core.protocol.exchanges.shards import CellPresence
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import NodeState
+from hetertrain_core.releases.messages import Release
+from hetertrain_core.releases.packages.packages import digest_of
+from hetertrain_core.transport import mqtt
+from hetertrain_edge.relay.shard_presence import Shard
 from hetertrain_edge.service import EdgeService, EdgeSettings
-from hetertrain_lab.sim.hostile.peers import JOB, LOOK_SECONDS, MEMBER, Peers
-from hetertrain_lab.sim.hostile.stage import Sent, Stage
+from hetertrain_edge.shard.gateway import GatewaySettings
+from hetertrain_lab.sim.stories.hostile.peers import JOB, LOOK_SECONDS, MEMBER, Peers
+from hetertrain_lab.sim.stories.hostile.stage import Sent, Stage
 from tests.support.builders import make_state
 from tests.support.paths import ROOT
 
@@ -149,7 +149,9 @@ def play(form, folder):
     peers, said = Peers(stage, NODE, random.Random(0), is_private=False, has_cell=True), []
     with ExitStack() as stack:
         for name, value in {
-            "hetertrain_lab.sim.hostile.peers.signer_of": lambda _: lambda _data: (b"s", b"c"),
+            "hetertrain_lab.sim.stories.hostile.peers.signer_of": lambda _: (
+                lambda _data: (b"s", b"c")
+            ),
             "hetertrain_edge.service.EdgeSettings.verifier": lambda _: lambda *_signed: True,
             "hetertrain_edge.service.resident_mib": lambda: 1,
             "time.time": lambda: stage.now,

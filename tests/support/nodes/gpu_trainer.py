@@ -11,8 +11,8 @@ from pydantic import BaseModel
 from torch import nn
 
 from hetertrain import Node, SignalTask
-from hetertrain.core.messages import TrainCommand
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_core.protocol.messages import TrainCommand
+from hetertrain_vehicle.trainer.trainer import Trainer
 from tests.support.sites.stand_in_gpu import machine_with
 
 

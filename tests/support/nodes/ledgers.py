@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from pathlib import Path
 
-from hetertrain.logging import silent_logger
+from hetertrain_core.base.logging import silent_logger
 from hetertrain_vehicle.rules.budgets import Ledger, Limits
 
 NOON = datetime(2026, 12, 2, 12)  # local

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from onnx import parser
 
 import hetertrain
-from hetertrain_vehicle.ota.model_slot import ModelSlot
+from hetertrain_vehicle.releases.model_slot import ModelSlot
 
 SAME, DOUBLE, ROOT = (
     f"(float[n, 1] x) => (float[n, 1] y) {{ y = {each} }}"

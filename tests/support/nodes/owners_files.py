@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hetertrain.core.messages import Assignment, WantedJob
-from hetertrain.storage.ledger import LedgerFolder
+from hetertrain_core.protocol.messages import Assignment, WantedJob
+from hetertrain_core.storage.ledger import LedgerFolder
 from tests.support.compat.stored import files
 from tests.support.nodes.assignments import TASK
 

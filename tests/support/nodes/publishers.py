@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from hetertrain.ota.packages import (
-    digest_of,
-    name_publishers,
-    public_bytes,
-)
+from hetertrain_core.releases.packages.packages import digest_of, name_publishers, public_bytes
 
 
 def new_key() -> ec.EllipticCurvePrivateKey:

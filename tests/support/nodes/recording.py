@@ -5,9 +5,9 @@ from __future__ import annotations
 import csv
 import gzip
 
-from hetertrain.core.rules.recording import RecordPlan
-from hetertrain.live.table import SignalsHeard
-from hetertrain.logging import silent_logger
+from hetertrain._data.live.table import SignalsHeard
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.protocol.rules.recording import RecordPlan
 from hetertrain_vehicle.recording.recorder import Recorder
 from hetertrain_vehicle.settings import VehicleSettings
 

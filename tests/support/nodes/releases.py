@@ -7,12 +7,12 @@ import random
 from dataclasses import replace
 from pathlib import Path
 
-from hetertrain.core.frames import pack
-from hetertrain.ota.difference import pack_file
-from hetertrain.ota.messages import Release, Shadows
-from hetertrain.ota.packages import digest_of, sign_release
-from hetertrain.ota.release import Manifest, ReleaseFile
-from hetertrain.ota.released import find_release
+from hetertrain._inference.released import find_release
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.releases.files.difference import pack_file
+from hetertrain_core.releases.messages import Release, Shadows
+from hetertrain_core.releases.packages.packages import digest_of, sign_release
+from hetertrain_core.releases.release import Manifest, ReleaseFile
 from tests.support.nodes.publishers import ANNA, LIST
 
 

@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from hetertrain.core.messages import Mode, Need
-from hetertrain.core.pacing.turns import Turns
-from hetertrain.core.recipe import RECIPE
+from hetertrain_core.aggregation.pacing.turns import Turns
+from hetertrain_core.learning.recipe import RECIPE
+from hetertrain_core.protocol.messages import Mode, Need
 from tests.support.builders import make_state
 
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from hetertrain import config
+from hetertrain_core.base import config
 from hetertrain_vehicle.settings import VehicleSettings
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 
-from hetertrain.wire.signing import Sign
+from hetertrain_core.identity.signing import Sign
 
 
 def by(name: str, role: str = "") -> Sign:

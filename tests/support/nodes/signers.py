@@ -5,12 +5,8 @@ from __future__ import annotations
 import datetime
 from pathlib import Path
 
-from hetertrain.identity.security import (
-    Signer,
-    load_or_make_key,
-    write_private,
-)
-from hetertrain_cloud.control.pki.authority import Authority
+from hetertrain_cloud.control.access.pki.authority import Authority
+from hetertrain_core.identity.security import Signer, load_or_make_key, write_private
 
 NOW = datetime.datetime.now(datetime.UTC)
 DAY = datetime.timedelta(days=1)

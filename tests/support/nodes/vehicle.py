@@ -6,23 +6,20 @@ from pathlib import Path
 
 import numpy as np
 
-from hetertrain.codec.payload import Memory
-from hetertrain.core.frames import unpack
-from hetertrain.core.messages import (
-    NodeState,
-    TrainCommand,
-)
-from hetertrain.core.model import Checkpoint, Model
-from hetertrain.core.node.worker import Worker
-from hetertrain.core.tiers import TIERS
-from hetertrain.logging import silent_logger
-from hetertrain.storage.outbox import Outbox
-from hetertrain.storage.store import FILE, Store
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
-from hetertrain.wire.node.uplink import Uplink
-from hetertrain_vehicle.driver import VehicleDriver
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.codec.payload import Memory
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import unpack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import NodeState, TrainCommand
+from hetertrain_core.protocol.model import Checkpoint, Model
+from hetertrain_core.storage.outbox import Outbox
+from hetertrain_core.storage.store import FILE, Store
+from hetertrain_core.transport import mqtt
+from hetertrain_vehicle.driver.driver import VehicleDriver
+from hetertrain_vehicle.worker.worker import Worker
 from tests.support.builders import LAYOUT, make_config
 
 SIZE = 20_000

@@ -12,29 +12,37 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Assignment, Begin, Chunk, Outcome, Trained, Verdict, WantedJob
-from hetertrain.core.model import Checkpoint, Model, model_digest
-from hetertrain.core.policy import JobConfig, SyncPolicy, WeightPolicy
-from hetertrain.core.private import INTERRUPTED, PRIVATE, PRIVATE_NEED, Call, PrivateState
-from hetertrain.host import Host
-from hetertrain.key_holder.holder import KeyHolder, Limits
-from hetertrain.key_holder.noise import simulated_noise
-from hetertrain.live.table import SignalsHeard
-from hetertrain.logging import silent_logger
-from hetertrain.ota.packages import archive, digest_of, publish
-from hetertrain.privacy.plan import Scope, make_terms
-from hetertrain.service import Stop
-from hetertrain.storage.ledger import MemoryLedger
-from hetertrain.transport import mqtt
-from hetertrain.transport.pipe import DataChanged, ModelBuilt, TrainerReady, TrainFailed
-from hetertrain.wire import topics
-from hetertrain.wire.model_content import head_of, whole_content
+from hetertrain._data.live.table import SignalsHeard
+from hetertrain_cloud.key_holder.holder import KeyHolder, Limits
+from hetertrain_cloud.key_holder.noise import simulated_noise
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.learning.policy import JobConfig, SyncPolicy, WeightPolicy
+from hetertrain_core.link.host import Host
+from hetertrain_core.link.service import Stop
+from hetertrain_core.privacy.plan import Scope, make_terms
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.model_content import head_of, whole_content
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import (
+    Assignment,
+    Begin,
+    Chunk,
+    Outcome,
+    Trained,
+    Verdict,
+    WantedJob,
+)
+from hetertrain_core.protocol.model import Checkpoint, Model, model_digest
+from hetertrain_core.protocol.private import INTERRUPTED, PRIVATE, PRIVATE_NEED, Call, PrivateState
+from hetertrain_core.releases.packages.packages import archive, digest_of, publish
+from hetertrain_core.storage.ledger import MemoryLedger
+from hetertrain_core.transport import mqtt
+from hetertrain_core.transport.pipes.pipe import DataChanged, ModelBuilt, TrainerReady, TrainFailed
 from hetertrain_vehicle.agent import Agent
-from hetertrain_vehicle.ota.assignment import Choice
+from hetertrain_vehicle.releases.assignment import Choice
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.training import trainer_supervisor
-from hetertrain_vehicle.training.trainer_supervisor import Said
+from hetertrain_vehicle.trainer.process import trainer_supervisor
+from hetertrain_vehicle.trainer.process.trainer_supervisor import Said
 from tests.support.nodes.publishers import ANNA, FINGERPRINT, LIST
 
 NODE, JOB, LAYOUT, SIZE, RUN = "car", "fleet", "0123456789abcdef", 4, "000000000001"

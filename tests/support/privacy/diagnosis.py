@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from hetertrain.core.messages import STANDBY
-from hetertrain.core.private import restate
+from hetertrain_core.protocol.messages import STANDBY
+from hetertrain_core.protocol.private import restate
 from tests.support.builders import make_state
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 
-from hetertrain.key_holder.holder import KeyHolder, Limits
-from hetertrain.key_holder.noise import simulated_noise
-from hetertrain.privacy.masking import make_report
-from hetertrain.privacy.plan import Scope, make_terms
-from hetertrain.storage.ledger import MemoryLedger
+from hetertrain_cloud.key_holder.holder import KeyHolder, Limits
+from hetertrain_cloud.key_holder.noise import simulated_noise
+from hetertrain_core.privacy.masking import make_report
+from hetertrain_core.privacy.plan import Scope, make_terms
+from hetertrain_core.storage.ledger import MemoryLedger
 
 SCOPE = Scope(purpose="training", subject="co2", digest="layout")
 BLT = {"batches": 8, "gap": 2, "reports": 3}

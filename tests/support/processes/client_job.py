@@ -14,8 +14,8 @@ from unittest.mock import patch
 import numpy as np
 
 import hetertrain
-from hetertrain.client import Session, agent_process
-from hetertrain.transport.broker import EmbeddedBroker
+from hetertrain._join import Session, agent_process
+from hetertrain_core.transport.brokers.broker import EmbeddedBroker
 from hetertrain_lab.demo.monitor import Monitor
 from tests.support.processes.commands import Forked
 from tests.support.waiting import WAIT_SECONDS

@@ -8,18 +8,18 @@ from typing import IO, Any
 
 from sqlalchemy import select
 
-from hetertrain.errors import StoreError
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.cluster import outbox
 from hetertrain_cloud.cluster.lease import Lease, take_lease
 from hetertrain_cloud.cluster.member import Member
 from hetertrain_cloud.cluster.publisher import Publisher
+from hetertrain_cloud.control.bucket.cache import Cache
+from hetertrain_cloud.control.bucket.objects import Objects
+from hetertrain_cloud.control.bucket.opening import check_store
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.shared.cache import Cache
-from hetertrain_cloud.control.shared.objects import Objects
-from hetertrain_cloud.control.shared.opening import check_store
+from hetertrain_core.base.errors import StoreError
 from tests.support.cloud.control import TASK, Bench
-from tests.support.cloud.job_driver import make_versions, start
+from tests.support.cloud.jobs.job_driver import make_versions, start
 from tests.support.waiting import WAIT_SECONDS
 
 

@@ -21,8 +21,8 @@ from functools import cache
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 
-from tests.support.costs.plugin import SITE
 from tests.support.paths import PARTS, ROOT
+from tests.support.plugins.costs import SITE
 from tests.support.processes import fork_server
 from tests.support.waiting import WAIT_SECONDS
 
@@ -35,10 +35,10 @@ LIBRARIES = """
     torch.onnx._internal.exporter._compat onnxscript.function_libs.torch_lib.ops
 """
 OWN_MODULES = """
-    hetertrain.cli hetertrain.logging hetertrain.identity.enrolment hetertrain.client
+    hetertrain._cli hetertrain_core.base.logging hetertrain_core.identity.enrolment hetertrain._join
     hetertrain_lab.driving hetertrain_cloud.server.supervisor hetertrain_cloud.server.service
     hetertrain_cloud.aggregator.service hetertrain_edge.service hetertrain_vehicle.agent
-    hetertrain_vehicle.training.trainer_process hetertrain_vehicle.training.trainer
+    hetertrain_vehicle.trainer.process.trainer_process hetertrain_vehicle.trainer.trainer
 """
 QUERY_PAUSE_SECONDS = 0.15
 """About as long as a process takes to start, so that waits do not ask the cloud more often."""

@@ -39,7 +39,7 @@ _WITH_CHILDREN = {"cloud", "shard", "demo", "edge", "gateway", "vehicle", "try",
 """A command with one of these arguments gets a server for its own children."""
 _WITH_GRANDCHILDREN = {"cloud", "edge", "gateway"}
 """The children of these commands, such as aggregators, also get a server for their own children."""
-_TASK_PROGRAMS = ("hetertrain.startup", "hetertrain.ota.task_process")
+_TASK_PROGRAMS = ("hetertrain_core.base.startup", "hetertrain._sandbox.task_process")
 # In a server that was itself forked, os.execv is already replaced.
 _fork_exec, _execv = subprocess._fork_exec, posix.execv
 _SET_CHILD_SUBREAPER, _GET_CHILD_SUBREAPER = 36, 37
@@ -255,7 +255,7 @@ if __name__ == "__main__":
         except ModuleNotFoundError:
             if not name.startswith("torch."):  # An older PyTorch has other private modules.
                 raise
-    if cli := sys.modules.get("hetertrain.cli"):
+    if cli := sys.modules.get("hetertrain._cli"):
         cli.installed_commands()
     list_onnx_operators_once()
     warnings.filterwarnings("ignore", ".* found in sys.modules", RuntimeWarning, "runpy")

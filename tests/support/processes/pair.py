@@ -9,14 +9,14 @@ from collections.abc import Callable
 
 import numpy as np
 
-from hetertrain.core.frames import unpack
-from hetertrain.core.messages import Chunk, Content, NodeState, Verdict
-from hetertrain.core.model import Checkpoint, Model
-from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig, Statistics
-from hetertrain.core.tiers import TIERS
-from hetertrain.transport import mqtt
-from hetertrain.wire.node.uplink import Uplink, UplinkReady
-from hetertrain.wire.server.downlink import Downlink, DownlinkReady
+from hetertrain_core.learning.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig, Statistics
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.downlink.downlink import Downlink, DownlinkReady
+from hetertrain_core.link.uplink.uplink import Uplink, UplinkReady
+from hetertrain_core.protocol.frames import unpack
+from hetertrain_core.protocol.messages import Chunk, Content, NodeState, Verdict
+from hetertrain_core.protocol.model import Checkpoint, Model
+from hetertrain_core.transport import mqtt
 from tests.support.builders import merged
 from tests.support.nodes.conversation import content_of
 from tests.support.waiting import wait_until

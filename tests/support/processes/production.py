@@ -19,11 +19,11 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain import save_initial
-from hetertrain.identity.security import utc_now
-from hetertrain.service import ConnectionSettings
-from hetertrain.transport import mqtt
-from hetertrain_cloud.control.pki.authority import Authority, write_server
+from hetertrain_cloud.control.access.pki.authority import Authority, write_server
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_core.identity.security import utc_now
+from hetertrain_core.link.service import ConnectionSettings
+from hetertrain_core.transport import mqtt
 from tests.support.cloud.control import PASSWORD
 from tests.support.paths import ROOT
 from tests.support.processes import commands

@@ -8,8 +8,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from hetertrain.errors import ControlError
-from hetertrain.identity.control import ControlClient
+from hetertrain_core.base.errors import ControlError
+from hetertrain_core.identity.control import ControlClient
 from tests.support.cloud.control import PASSWORD
 from tests.support.processes.production import Production
 from tests.support.servers.ports import reserve_port

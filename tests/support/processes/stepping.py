@@ -14,10 +14,10 @@ from multiprocessing.connection import Connection, Pipe
 
 import numpy as np
 
-from hetertrain.arrays import layout_of_arrays
-from hetertrain.core.description import ModelDescription
-from hetertrain.core.messages import TrainCommand, Trained
-from hetertrain.transport.pipe import TrainerEnd, TrainerReady
+from hetertrain._task.arrays import layout_of_arrays
+from hetertrain_core.protocol.description import ModelDescription
+from hetertrain_core.protocol.messages import TrainCommand, Trained
+from hetertrain_core.transport.pipes.pipe import TrainerEnd, TrainerReady
 from tests.support.waiting import wait_until
 
 INITIAL = {"weight": np.zeros((1, 1), np.float32), "bias": np.zeros(1, np.float32)}

@@ -57,11 +57,11 @@ from collections import defaultdict
 from fnmatch import fnmatch
 from unittest.mock import patch
 
-from hetertrain.core.tiers import TIERS
-from hetertrain.transport import mqtt
-from hetertrain.transport.demand import GATEWAY_TIER, Demand, Fleet, Rate, demands
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
+from hetertrain._cli.broker_check.demand import GATEWAY_TIER, Demand, Fleet, Rate, demands
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.transport import mqtt
 from hetertrain_lab.sim.network import VirtualLink, matches
 from hetertrain_lab.sim.processes.gateway import SOUTH
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario

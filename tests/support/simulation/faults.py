@@ -25,27 +25,27 @@ from unittest.mock import patch
 import numpy as np
 from structlog.testing import capture_logs
 
-from hetertrain.core.classes.shares import encode_shares
-from hetertrain.core.exclusions import Exclusions
-from hetertrain.core.recipe import DAY, HOUR
-from hetertrain.core.results.evaluation import summarise
-from hetertrain.errors import TrainError
-from hetertrain.wire import topics
-from hetertrain_lab.sim import trainers
+from hetertrain_core.base.errors import TrainError
+from hetertrain_core.evaluation.evaluation import summarise
+from hetertrain_core.learning.classes.shares import encode_shares
+from hetertrain_core.learning.recipe import DAY, HOUR
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exclusions import Exclusions
+from hetertrain_lab.sim.learning import trainers
+from hetertrain_lab.sim.learning.trainers import Attacker
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
-from hetertrain_lab.sim.trainers import Attacker
 from hetertrain_lab.trial import turn_job, turns
+from hetertrain_lab.trial.analysis.forecast import costs_of
+from hetertrain_lab.trial.checks.probe import probe_task
 from hetertrain_lab.trial.data import TrialData
 from hetertrain_lab.trial.fleet import run_fleet
-from hetertrain_lab.trial.forecast import costs_of
-from hetertrain_lab.trial.probe import probe_task
 from hetertrain_lab.trial.settings import TrialSettings
 from hetertrain_lab.trial.timing import plan_timing
 from hetertrain_lab.trial.turns import TurnLoop
-from hetertrain_vehicle.training.orders import train_order
-from tests.support.tasks.faulty_cars import BUS, SENSOR_FAULTS, FaultyCars
-from tests.support.tasks.skewed_cars import CLASSES, SkewedCars
+from hetertrain_vehicle.trainer.orders import train_order
+from tests.support.tasks.faulty.faulty_cars import BUS, SENSOR_FAULTS, FaultyCars
+from tests.support.tasks.faulty.skewed_cars import CLASSES, SkewedCars
 
 TRY, FALSE_SHARES, CLASSIFIER, HEALTHY = "try", "shares", "classifier", "none"
 RATIO_MAX, RATIO_ALWAYS_MAX, SHARES_RATIO_MAX = 1.3, 3.0, 1.1

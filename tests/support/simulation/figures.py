@@ -10,11 +10,11 @@ import json
 from dataclasses import replace
 from statistics import geometric_mean
 
-from hetertrain.core.recipe import RECIPE
+from hetertrain_bench.learning.month.run import TASKS
+from hetertrain_bench.learning.stability.fleets import FLEETS, Fleet
+from hetertrain_bench.learning.stability.run import run_one
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS
-from hetertrain_lab.bench.learning.month_run import TASKS
-from hetertrain_lab.bench.learning.stability_fleets import FLEETS, Fleet
-from hetertrain_lab.bench.learning.stability_run import run_one
+from hetertrain_core.learning.recipe import RECIPE
 from tests.support.paths import ROOT
 
 FILE = ROOT / "tests" / "golden" / "learning.json"

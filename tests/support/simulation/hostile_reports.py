@@ -2,9 +2,9 @@
 
 import numpy as np
 
-from hetertrain.privacy.masking import make_report
-from hetertrain.privacy.plan import LEVELS
-from hetertrain.privacy.reports import WORD
+from hetertrain_core.privacy.masking import make_report
+from hetertrain_core.privacy.plan import LEVELS
+from hetertrain_core.privacy.reports import WORD
 
 
 def make_hostile(car, monkeypatch, clips=100):

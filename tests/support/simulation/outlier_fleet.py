@@ -1,12 +1,12 @@
 """Four simulated cars whose results a test dictates; the drivers are those of production."""
 
-from hetertrain.core.messages import Trained
-from hetertrain.core.results.outliers import AGREEMENT
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.suspects import SUSPECTS_NOTE, read_suspects
+from hetertrain_core.evaluation.outliers import AGREEMENT
+from hetertrain_core.protocol.messages import Trained
+from hetertrain_lab.sim.learning.trainers import SyntheticLearner
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet
-from hetertrain_lab.sim.trainers import SyntheticLearner
 
 SIZE, FAULTY = 20, "vehicle-003"
 

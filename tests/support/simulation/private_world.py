@@ -6,15 +6,15 @@ from pathlib import Path
 
 import numpy as np
 
-from hetertrain.core.frames import unpack
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.messages import Trained
-from hetertrain.core.model import Checkpoint
-from hetertrain.transport import mqtt
-from hetertrain_cloud.options import JobOptions
-from hetertrain_cloud.privacy_options import DEFAULTS, PrivacyOptions
+from hetertrain_cloud.schemas.options.job_options import JobOptions
+from hetertrain_cloud.schemas.options.privacy_options import DEFAULTS, PrivacyOptions
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_cloud.store.privacy_record import privacy_of
+from hetertrain_cloud.store.records.privacy_record import privacy_of
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.protocol.frames import unpack
+from hetertrain_core.protocol.messages import Trained
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.transport import mqtt
 from hetertrain_lab.sim.network import KILL_SECONDS, LinkShape, VirtualLink
 from hetertrain_lab.sim.private.fleet import SimulatedPrivateFleet
 from hetertrain_lab.sim.private.key_holder import SimulatedKeyHolder

@@ -14,20 +14,20 @@ from types import SimpleNamespace
 import pytest
 from cryptography import x509
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Assignment
-from hetertrain.identity.enrolment import Renewer, write_enrolment
-from hetertrain.identity.issued import Enrolment
-from hetertrain.identity.security import read_certificate
-from hetertrain.logging import silent_logger
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.cell_status import HeldAssignments
-from hetertrain.wire.events import Outgoing
-from hetertrain_edge.cell import check_ins
-from hetertrain_edge.cell.settings import CellSettings
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.identity.enrolment import Renewer, write_enrolment
+from hetertrain_core.identity.issued import Enrolment
+from hetertrain_core.identity.security import read_certificate
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.cell_status import HeldAssignments
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import Assignment
+from hetertrain_core.transport import mqtt
 from hetertrain_edge.relay.cell_renewals import Renewals
-from hetertrain_vehicle.link_renewal import LinkRenewal
+from hetertrain_edge.shard import check_ins
+from hetertrain_edge.shard.settings import CellSettings
+from hetertrain_vehicle.link.link_renewal import LinkRenewal
 from tests.support.builders import make_state
 from tests.support.simulation.years import Years
 

@@ -2,8 +2,8 @@
 
 from hetertrain_cloud.forecast.activity import Workload
 from hetertrain_cloud.forecast.costs import Costs, Span
-from hetertrain_lab.trial.duration import Duration
-from hetertrain_lab.trial.forecast import Forecast
+from hetertrain_lab.trial.analysis.duration import Duration
+from hetertrain_lab.trial.analysis.forecast import Forecast
 
 
 def no_forecast(run, vehicles, _fleet):

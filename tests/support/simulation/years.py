@@ -10,16 +10,13 @@ import httpx2
 import pytest
 from cryptography import x509
 
-from hetertrain.core.frames import unpack
-from hetertrain.identity.security import is_issued_by, read_certificate
-from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control import alerts
-from hetertrain_cloud.control.pki.authority import (
-    Authority,
-    write_own,
-)
+from hetertrain_cloud.control.access.pki.authority import Authority, write_own
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.server import service
+from hetertrain_core.identity.security import is_issued_by, read_certificate
+from hetertrain_core.protocol.frames import unpack
+from hetertrain_core.protocol.link_events import Outgoing
 from tests.support.cloud.control import JOB, Bench, Clock
 
 UNRELATED = {"nodes_unseen", "disk_low"}

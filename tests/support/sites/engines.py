@@ -14,7 +14,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 
 from hetertrain import site
-from hetertrain.errors import NoDataError, SettingsError, TrainError
+from hetertrain_core.base.errors import NoDataError, SettingsError, TrainError
 
 TOLERANCE = {"rtol": 1e-5, "atol": 1e-6}
 

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import hetertrain
-from hetertrain.ota.released import find_release
+from hetertrain._inference.released import find_release
 from tests.support.processes.commands import ROOT, Forked
 from tests.support.processes.production import Production
 from tests.support.sites.namespace import FORKED_RANKS, own_fork_server
@@ -73,7 +73,7 @@ def train_through_kills_to_a_release(fleet, machines):
 
     assert len(set(updates(fleet))) == len(updates(fleet))
     released = hetertrain.load_model(task, find_release(folders[0]).path / "model.safetensors")
-    assert hetertrain.task.load_task(task).evaluate(released, None)["accuracy"] > 0.9
+    assert hetertrain._task.load_task(task).evaluate(released, None)["accuracy"] > 0.9
 
 
 if __name__ == "__main__":

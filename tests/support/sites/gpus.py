@@ -18,9 +18,10 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 
-from hetertrain import hardware, site
-from hetertrain.errors import SettingsError
+from hetertrain import site
 from hetertrain.site import profile, ranks
+from hetertrain_core.base import hardware
+from hetertrain_core.base.errors import SettingsError
 from tests.support.sites import planning, sessions
 from tests.support.sites.engines import backward, batch, network, plan_of
 from tests.support.sites.stand_in_gpu import FREE_BYTES, machine_with

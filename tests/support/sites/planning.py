@@ -14,10 +14,10 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from hetertrain import cli, site
-from hetertrain.errors import SettingsError, TaskError
+from hetertrain import _cli, site
 from hetertrain.site import ranks
 from hetertrain.site.profile import profile_site
+from hetertrain_core.base.errors import SettingsError, TaskError
 
 WIDTH = 64
 LAYER_BYTES = 4 * WIDTH * WIDTH
@@ -96,7 +96,7 @@ def all_ranks_raise_what_one_of_them_meets_in_planning():
 def site_plan_prints_json_on_rank_zero_only():
     words = ["multi-machine", "plan", f"{__name__}:parts", "--memory-mib", "0.14", "--json"]
     with mock.patch.object(dist, "destroy_process_group"), redirect_stdout(io.StringIO()) as text:
-        assert cli.main(words) == 0
+        assert _cli.main(words) == 0
     if dist.get_rank():
         assert text.getvalue() == ""
     else:

@@ -20,13 +20,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 import hetertrain
 from hetertrain import site
-from hetertrain.arrays import layout_of_arrays, write_initial
-from hetertrain.core.description import fingerprint
-from hetertrain.core.recipe import RECIPE
-from hetertrain.errors import LayoutError, SiteError, TrainError
+from hetertrain._task import FROZEN_KEY
+from hetertrain._task.arrays import layout_of_arrays, write_initial
 from hetertrain.site.ranks import all_gather, broadcast
-from hetertrain.task import FROZEN_KEY
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_core.base.errors import LayoutError, SiteError, TrainError
+from hetertrain_core.learning.recipe import RECIPE
+from hetertrain_core.protocol.description import fingerprint
 from tests.support.processes.client_job import job_of
 from tests.support.servers.ports import reserve_port
 from tests.support.sites.engines import backward, batch, cut, network, plan_of, sharded, whole

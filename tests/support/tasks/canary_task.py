@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from hetertrain.task import Batch, Node, Task
+from hetertrain._task import Batch, Node, Task
 
 CANARY = b"CANARY-plate-ZH-123456-home-47.3769N-8.5417E"
 PERSONAL = 12345.678

@@ -3,10 +3,10 @@
 import sys
 import types
 
-from hetertrain.ota.rehearsal import Rehearsal, rehearse_here
-from hetertrain.task import Node
-from hetertrain_lab.trial.rehearsal import exporter_silenced
-from hetertrain_vehicle.training.rehearsal import run_stages
+from hetertrain._sandbox.dry_run import Rehearsal, rehearse_here
+from hetertrain._task import Node
+from hetertrain_lab.trial.checks.dry_run import exporter_silenced
+from hetertrain_vehicle.dry_run.stages import run_stages
 
 MODULE = "rehearsed_in_a_test"
 

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from hetertrain.task import Node, Task
+from hetertrain._task import Node, Task
 
 ROWS, COLUMNS, EXAMPLES = 12, 20, 64
 LOSS_GRID = 2**20

@@ -8,8 +8,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from hetertrain import LightningTask, Node
-from hetertrain.task import MODEL_SEED
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain._task import MODEL_SEED
+from hetertrain_vehicle.trainer.trainer import Trainer
 
 NODE = Node(id="car")
 ROWS = torch.randn(29, 4, generator=torch.Generator().manual_seed(0))

@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from hetertrain.task import Task
+from hetertrain._task import Task
 
 INPUTS = torch.linspace(-1, 1, 64)[:, None]
 

@@ -2,8 +2,8 @@
 
 from torch import nn
 
-from hetertrain.task import Node
-from hetertrain_lab.bench.pretrained import cars
+from hetertrain._task import Node
+from hetertrain_bench.pretrained import cars
 
 
 class LinearCars(cars.CarResNet):

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from hetertrain.task import MODEL_SEED, Batch, Node, Task
+from hetertrain._task import MODEL_SEED, Batch, Node, Task
 
 FEATURES, EXAMPLES, BATCH = 8, 40, 10
 WIDTH = 16

@@ -8,8 +8,8 @@ from torch.nn import functional
 from torch.utils import checkpoint
 
 from hetertrain import Node
-from hetertrain_vehicle.training.trainer import Trainer
-from tests.support.tasks import torch_script
+from hetertrain_vehicle.trainer.trainer import Trainer
+from tests.support.tasks.exported import torch_script
 from tests.support.tasks.offset_classifiers import Skewed, turn
 
 _RANDOM = torch.Generator().manual_seed(3)

@@ -6,11 +6,11 @@ from torch import nn
 from torch.nn import functional
 
 from hetertrain import Node, Task
-from hetertrain.core.classes.shares import decode_shares, encode_shares
-from hetertrain.core.messages import TrainCommand
-from hetertrain.core.model import plain_integers
-from hetertrain_vehicle.training.orders import train_order
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_core.learning.classes.shares import decode_shares, encode_shares
+from hetertrain_core.protocol.messages import TrainCommand
+from hetertrain_core.protocol.model import plain_integers
+from hetertrain_vehicle.trainer.orders import train_order
+from hetertrain_vehicle.trainer.trainer import Trainer
 
 X = torch.randn(8, 6, generator=torch.Generator().manual_seed(0))
 Y = torch.tensor([0, 0, 1, 0, 2, 0, 1, 0])

@@ -4,7 +4,7 @@ import torch
 from torch import nn
 
 from hetertrain import Task
-from tests.support.tasks.exporting import Line
+from tests.support.tasks.exported.exporting import Line
 
 
 class Personal(Line):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from hetertrain.task import Batch, Node, Task
+from hetertrain._task import Batch, Node, Task
 
 NUM_SIGNS, IMAGES, PIXELS = 43, 24, 224
 

@@ -7,14 +7,14 @@ from multiprocessing import Pipe
 
 import pytest
 
-from hetertrain.errors import StoreError
 from hetertrain_cloud.server import children
+from hetertrain_core.base.errors import StoreError
 from tests.support.waiting import WAIT_SECONDS
 
 PROGRAM = """
 import logging, sys, warnings
 from multiprocessing import get_context
-from hetertrain.logging import configure, get_logger, options
+from hetertrain_core.base.logging import configure, get_logger, options
 from hetertrain_cloud.server.children import run_child
 
 def work(_):

@@ -4,9 +4,9 @@ import os
 
 import pytest
 
-from hetertrain.config import load
-from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_core.base.config import load
+from hetertrain_core.transport.brokers.broker import EmbeddedBroker
 
 
 def has_run(state, kinds):

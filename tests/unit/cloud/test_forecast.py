@@ -9,15 +9,15 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hetertrain.arrays import save_initial
+from hetertrain._task.arrays import save_initial
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.forecast.activity import Workload
 from hetertrain_cloud.forecast.costs import estimate, rounded
 from hetertrain_cloud.forecast.schedule import Schedule
-from hetertrain_cloud.operator.job_requests import create_job
-from hetertrain_cloud.operator.traffic import traffic_lines
-from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.operator.jobs.job_requests import create_job
+from hetertrain_cloud.operator.jobs.traffic import traffic_lines
 from hetertrain_cloud.schemas.jobs import JobShown
+from hetertrain_cloud.schemas.options.job_options import JobOptions
 from tests.support.cloud.clients import stub_client
 
 RESNET = 11_200_000

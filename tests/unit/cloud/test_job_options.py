@@ -3,16 +3,16 @@
 import pytest
 from pydantic import ValidationError
 
-from hetertrain.identity.security import utc_now
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.operations.jobs import delete
-from hetertrain_cloud.operator.job_requests import _effects
-from hetertrain_cloud.option_kinds import Applies, declarations, names_of
-from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.operator.jobs.job_requests import _effects
 from hetertrain_cloud.schemas.job_specification import JobSpecification
 from hetertrain_cloud.schemas.jobs import JobShown
+from hetertrain_cloud.schemas.options.job_options import JobOptions
+from hetertrain_cloud.schemas.options.option_kinds import Applies, declarations, names_of
+from hetertrain_core.identity.security import utc_now
 from tests.support.cloud.supervised import TASK, Supervised
 
 

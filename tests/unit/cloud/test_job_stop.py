@@ -3,15 +3,15 @@
 import pytest
 from safetensors.numpy import save_file
 
-from hetertrain.errors import StoreError
 from hetertrain_cloud.aggregator.driver import CHECKPOINT_CUTS_MAX
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
-from hetertrain_cloud.control.training import models
+from hetertrain_cloud.control.jobs import models
 from hetertrain_cloud.server.stopping import END_SECONDS, REPAIR_SECONDS, REPAIRS_MAX
 from hetertrain_cloud.store import checkpoints
 from hetertrain_cloud.store.checkpoints import FINAL_DUE_FILE, kept_versions, read_model
+from hetertrain_core.base.errors import StoreError
 from tests.support.builders import SlowDisk
-from tests.support.cloud.job_driver import LAYOUT, TENSORS, make_versions, start
+from tests.support.cloud.jobs.job_driver import LAYOUT, TENSORS, make_versions, start
 from tests.support.cloud.supervised import Supervised
 
 

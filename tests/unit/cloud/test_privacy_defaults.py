@@ -6,13 +6,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hetertrain.key_holder.holder import KeyHolder
-from hetertrain.key_holder.interface import open_batch
-from hetertrain.key_holder.noise import simulated_noise
-from hetertrain.privacy.accounting import compose, epsilon_of
-from hetertrain.privacy.masking import blank_batch
-from hetertrain.storage.ledger import MemoryLedger
-from hetertrain_cloud.privacy_options import PrivacyOptions, length_warnings
+from hetertrain_cloud.key_holder.holder import KeyHolder
+from hetertrain_cloud.key_holder.interface import open_batch
+from hetertrain_cloud.key_holder.noise import simulated_noise
+from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions, length_warnings
+from hetertrain_core.privacy.accounting import compose, epsilon_of
+from hetertrain_core.privacy.masking import blank_batch
+from hetertrain_core.storage.ledger import MemoryLedger
 from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
 from tests.support.simulation.private_world import LAYOUT
 

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from hetertrain.errors import SettingsError
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_core.base.errors import SettingsError
 
 SHARED: dict[str, Any] = {"database_url": "postgresql://fleet@db/fleet", "broker": "mosquitto"}
 

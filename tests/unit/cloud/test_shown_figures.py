@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 from matplotlib.figure import Figure
 
-from hetertrain.core.results.evaluation import Result, summarise
-from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown
-from hetertrain_cloud.store.evaluation_record import Record
+from hetertrain_cloud.control.queries.evaluation_view import evaluation_shown
+from hetertrain_cloud.store.records.evaluation_record import Record
 from hetertrain_cloud.text import figure_text
+from hetertrain_core.evaluation.evaluation import Result, summarise
 from hetertrain_lab.reports.report import Report, Run, _draw_bytes, _outcome
 
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from hetertrain.wire.cells import CellAddress, CellList, rank_key
+from hetertrain_cloud.decisions.usual_route import DIRECT, ROUTE_SECONDS, Gateways
 from hetertrain_cloud.evaluation.routes import Routes, route_of
-from hetertrain_cloud.usual_route import DIRECT, ROUTE_SECONDS, Gateways
+from hetertrain_core.protocol.exchanges.shards import CellAddress, CellList, rank_key
 
 FIRST, SECOND = sorted(("s1", "s2"), key=lambda shard: rank_key(shard, "car"))
 

@@ -12,22 +12,22 @@ import numpy as np
 import pytest
 import torch
 
-from hetertrain import codec
-from hetertrain.arrays import layout_of_arrays
-from hetertrain.core import algorithm
-from hetertrain.core.aggregation.momentum import TURNS, Block, Together, push, push_turns
-from hetertrain.core.classes.pool import ClassPool, are_unlike, fleet_shares
-from hetertrain.core.classes.shares import decode_shares, encode_shares
-from hetertrain.core.events import Tick
-from hetertrain.core.messages import TrainCommand
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.node.local_model import LocalModel
-from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS
-from hetertrain.core.recipe import RECIPE
-from hetertrain.core.strategies import AUTO, StrategyConfig
-from hetertrain.core.tiers import TIERS
+from hetertrain._task.arrays import layout_of_arrays
+from hetertrain_cloud.aggregator.merge.class_pool import ClassPool, are_unlike, fleet_shares
 from hetertrain_cloud.evaluation.evaluator import Average
-from hetertrain_vehicle.training.classes.offset import ClassOffset
+from hetertrain_core import codec
+from hetertrain_core.aggregation.momentum import TURNS, Block, Together, push, push_turns
+from hetertrain_core.learning import algorithm
+from hetertrain_core.learning.classes.shares import decode_shares, encode_shares
+from hetertrain_core.learning.policy import SYNC_PRESETS, WEIGHT_PRESETS
+from hetertrain_core.learning.recipe import RECIPE
+from hetertrain_core.learning.strategies import AUTO, StrategyConfig
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.protocol.events import Tick
+from hetertrain_core.protocol.messages import TrainCommand
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_vehicle.trainer.classes.offset import ClassOffset
+from hetertrain_vehicle.worker.local_model import LocalModel
 from tests.support.builders import SIZE, make_aggregator, make_update, seen
 from tests.support.paths import ROOT
 

@@ -7,16 +7,16 @@ import re
 
 import pytest
 
-from hetertrain.cli import broker_load
-from hetertrain.core.messages import RELEASES_MAX
-from hetertrain.ota.release import MANIFEST_BYTES_MAX
-from hetertrain.transport import load_check, mqtt
-from hetertrain.transport.broker_check import PACKET_BYTES, PACKET_BYTES_MIN
-from hetertrain.transport.demand import demands
-from hetertrain.wire import topics
-from hetertrain.wire.bursts import AHEAD_BYTES, BURST_BYTES
-from hetertrain.wire.cell_status import PART_BYTES_MAX
+from hetertrain._cli.broker_check import broker_load, load_check
+from hetertrain._cli.broker_check.demand import demands
+from hetertrain._cli.broker_check.property_check import PACKET_BYTES, PACKET_BYTES_MIN
 from hetertrain_cloud.control.nodes import node_logs
+from hetertrain_core.link.bursts import AHEAD_BYTES, BURST_BYTES
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.cell_status import PART_BYTES_MAX
+from hetertrain_core.protocol.messages import RELEASES_MAX
+from hetertrain_core.releases.release import MANIFEST_BYTES_MAX
+from hetertrain_core.transport import mqtt
 from tests.support.paths import ROOT
 from tests.support.simulation import connections
 

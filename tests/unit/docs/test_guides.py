@@ -6,7 +6,7 @@ from itertools import takewhile
 
 import pytest
 
-from hetertrain import cli
+from hetertrain import _cli
 from tests.support.paths import ROOT
 from tests.support.processes.page import Page
 
@@ -22,13 +22,13 @@ def sessions(guide):
 
 @pytest.mark.parametrize("guide", GUIDES, ids=lambda guide: guide.stem)
 def test_each_command_of_a_guide_exists_with_its_flags(guide):
-    commands = cli.installed_commands()
+    commands = _cli.installed_commands()
     lines = [line for block in sessions(guide) for line in block]
     for line in (each for each in lines if each.startswith("$ hetertrain ")):
         words = takewhile(lambda word: word[:1] not in (">", "&", "|"), shlex.split(line, True)[2:])
         words = [PLACEHOLDERS.get(word, word) for word in words]
         if words != ["--version"]:
-            assert cli._parse(words, commands).command, line
+            assert _cli._parse(words, commands).command, line
 
 
 @pytest.mark.parametrize(
@@ -48,5 +48,5 @@ def test_a_command_prints_what_its_guide_shows(guide, starts, tmp_path, monkeypa
     assert len(commands) == len(starts)
     assert commands[-1].shown
     for command in commands:
-        assert cli.main(shlex.split(command)[1:]) == 0
+        assert _cli.main(shlex.split(command)[1:]) == 0
         assert command.missing("".join(capsys.readouterr())) == []

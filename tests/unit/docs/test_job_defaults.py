@@ -5,11 +5,11 @@ from contextlib import suppress
 
 import pytest
 
-from hetertrain.core.pacing.period import Period
-from hetertrain.core.policy import SYNC_PRESETS
-from hetertrain_cloud.option_kinds import Applies
-from hetertrain_cloud.options import JobOptions
-from hetertrain_cloud.privacy_options import STEPS, PrivacyOptions
+from hetertrain_cloud.schemas.options.job_options import JobOptions
+from hetertrain_cloud.schemas.options.option_kinds import Applies
+from hetertrain_cloud.schemas.options.privacy_options import STEPS, PrivacyOptions
+from hetertrain_core.aggregation.pacing.period import Period
+from hetertrain_core.learning.policy import SYNC_PRESETS
 from hetertrain_tools.reference import settings
 
 PAGE = "\n\n".join(settings.page()).partition("## Job options")[2]

@@ -19,30 +19,33 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from pydantic import TypeAdapter
 
-from hetertrain import codec
-from hetertrain.codec.levels import write_block
-from hetertrain.codec.payload import head, whole
-from hetertrain.codec.planes import Replica, Source
-from hetertrain.core import frames, messages, moments
-from hetertrain.core.aggregation.gate import Gate
-from hetertrain.core.aggregator import Aggregator
-from hetertrain.core.classes.shares import decode_shares, encode_shares
-from hetertrain.core.description import ModelDescription
-from hetertrain.core.events import SyncOrdered
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.model import Checkpoint, model_digest
-from hetertrain.core.policy import SyncPolicy, WeightPolicy
-from hetertrain.core.tiers import TIERS
-from hetertrain.errors import FrameError, PayloadError
-from hetertrain.identity.security import Signer, Verifier, load_or_make_key
-from hetertrain.ota import difference, packages
-from hetertrain.wire import (
-    renewal,  # noqa: F401  # It registers its kinds of frames.
-    signing,
+from hetertrain_cloud.aggregator.merge.aggregator import Aggregator
+from hetertrain_core import codec
+from hetertrain_core.aggregation.gate import Gate
+from hetertrain_core.base.errors import FrameError, PayloadError
+from hetertrain_core.codec.levels import write_block
+from hetertrain_core.codec.payload import head, whole
+from hetertrain_core.codec.planes import Replica, Source
+from hetertrain_core.identity import signing
+from hetertrain_core.identity.security import Signer, Verifier, load_or_make_key
+from hetertrain_core.learning import moments
+from hetertrain_core.learning.classes.shares import decode_shares, encode_shares
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.learning.policy import SyncPolicy, WeightPolicy
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.protocol import (
+    frames,
+    messages,
     topics,
 )
-from hetertrain.wire.planes import segments_of
-from hetertrain.wire.server.downlink import Downlink
+from hetertrain_core.protocol.description import ModelDescription
+from hetertrain_core.protocol.events import SyncOrdered
+from hetertrain_core.protocol.exchanges import renewal  # noqa: F401  # It registers its kinds of frames.
+from hetertrain_core.protocol.exchanges.planes import segments_of
+from hetertrain_core.protocol.model import Checkpoint, model_digest
+from hetertrain_core.releases.files import difference
+from hetertrain_core.releases.packages import packages
 from hetertrain_tools.reference.messages import SPOKEN
 from tests.support.cloud.control import Bench, control_plane
 from tests.support.nodes import independent_agent as independent

@@ -15,8 +15,8 @@ from urllib.parse import unquote, urlsplit
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from hetertrain.cli import installed_commands
-from hetertrain.cli.parser import build_parser, command_parsers
+from hetertrain._cli import installed_commands
+from hetertrain._cli.parser import build_parser, command_parsers
 from hetertrain_tools.reference import (
     NOTICE,
     commands,

@@ -9,18 +9,18 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.gate import Gate
-from hetertrain.core.aggregation.relay import contributors
-from hetertrain.core.aggregation.update import GROUPS_MAX
-from hetertrain.core.frames import pack, unpack, unpack_as
-from hetertrain.core.gateway import Batch, Gateway
-from hetertrain.core.messages import Outcome, Update, Verdict
-from hetertrain.core.policy import SYNC_PRESETS, Statistics, WeightPolicy
-from hetertrain.errors import FrameError
-from hetertrain.logging import silent_logger
-from hetertrain.storage.store import FILE, Store
+from hetertrain_core.aggregation.gate import Gate
+from hetertrain_core.aggregation.relay import contributors
+from hetertrain_core.aggregation.update import GROUPS_MAX
+from hetertrain_core.base.errors import FrameError
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.learning.policy import SYNC_PRESETS, Statistics, WeightPolicy
+from hetertrain_core.protocol.frames import pack, unpack, unpack_as
+from hetertrain_core.protocol.messages import Outcome, Update, Verdict
+from hetertrain_core.storage.store import FILE, Store
 from hetertrain_edge.updates.backlog import PAGE_BYTES, SPARE_BYTES, Backlog, Loaded
 from hetertrain_edge.updates.forwarding import Form, Forwarding
+from hetertrain_edge.updates.gateway import Batch, Gateway
 from tests.support.builders import LAYOUT, SIZE, make_update
 
 SAP = SYNC_PRESETS["sap"]
@@ -143,7 +143,7 @@ def test_a_batch_has_few_base_versions_however_many_a_day_brings(
     gateway: Edge, monkeypatch: pytest.MonkeyPatch, sums_bytes_max: int, bases: int
 ) -> None:
     """Its sums are in memory, 8 bytes a parameter for each."""
-    monkeypatch.setattr("hetertrain.core.queue.SUMS_BYTES_MAX", sums_bytes_max)
+    monkeypatch.setattr("hetertrain_core.aggregation.queue.SUMS_BYTES_MAX", sums_bytes_max)
     gateway.hold_back()
     for base in range(50, 99):
         gateway.accept(("n0", base), base_version=base)
@@ -155,7 +155,7 @@ def test_a_batch_has_few_base_versions_however_many_a_day_brings(
 def test_nodes_on_more_base_versions_than_a_batch_takes_fill_few_batches(
     gateway: Edge, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("hetertrain.core.queue.SUMS_BYTES_MAX", 8 * SIZE * 2)
+    monkeypatch.setattr("hetertrain_core.aggregation.queue.SUMS_BYTES_MAX", 8 * SIZE * 2)
     gateway.hold_back()
     for seq in range(20):
         for base in range(95, 99):

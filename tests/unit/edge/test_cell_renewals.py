@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from types import SimpleNamespace
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.logging import silent_logger
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.renewal import RenewalAnswer, RenewalRequest
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.renewal import RenewalAnswer, RenewalRequest
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.transport import mqtt
 from hetertrain_edge.relay import cell_renewals
 from hetertrain_edge.relay.cell_renewals import Renewals
 

@@ -7,22 +7,22 @@ import msgpack
 import pytest
 import zstandard
 
-from hetertrain.core import frames
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import NodeState, ReleaseState
-from hetertrain.core.private import restate
-from hetertrain.errors import FrameError
-from hetertrain.logging import silent_logger
-from hetertrain.wire.cell_status import (
+from hetertrain_cloud.control.nodes import live as live_module
+from hetertrain_cloud.control.nodes.job_news import Part
+from hetertrain_cloud.control.nodes.live import LiveFleet
+from hetertrain_core.base.errors import FrameError
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.protocol import frames
+from hetertrain_core.protocol.exchanges.cell_status import (
     EXPANDED_BYTES_MAX,
     CellStatus,
     Relayed,
     compressed,
     expanded,
 )
-from hetertrain_cloud.control.nodes import live as live_module
-from hetertrain_cloud.control.nodes.job_news import Part
-from hetertrain_cloud.control.nodes.live import LiveFleet
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import NodeState, ReleaseState
+from hetertrain_core.protocol.private import restate
 from hetertrain_edge.relay import cell_report
 from hetertrain_edge.relay.cell_report import CHANGED_SECONDS, REPEAT_SECONDS
 from hetertrain_edge.relay.saved_statuses import FILE, SavedStatuses

@@ -5,17 +5,17 @@ import json
 import msgpack
 import pytest
 
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import Assignment, Invitation
-from hetertrain.core.results.evaluation import Result
-from hetertrain.errors import StoreError
-from hetertrain.ota.packages import digest_of
-from hetertrain.storage.store import Store
-from hetertrain.storage.writer import WriterThreads
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.evaluation import EvaluationPlan
-from hetertrain.wire.files import FileChunk, FileRequest
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.evaluation.evaluation import Result
+from hetertrain_core.evaluation.messages import EvaluationPlan
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.files import FileChunk, FileRequest
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.messages import Assignment, Invitation
+from hetertrain_core.releases.packages.packages import digest_of
+from hetertrain_core.storage.store import Store
+from hetertrain_core.storage.writer import WriterThreads
+from hetertrain_core.transport import mqtt
 from hetertrain_edge.assembly import Relays, Site
 from hetertrain_edge.relay import cell_orders, saved_evaluation
 from tests.support.nodes import gateway_forms

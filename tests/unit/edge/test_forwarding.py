@@ -8,21 +8,26 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hetertrain import codec
-from hetertrain.core.aggregation.gate import Gate, Seen
-from hetertrain.core.aggregation.partial_gate import CHANGE_MAX, examine_partial
-from hetertrain.core.aggregation.relay import bundle_of, read_partial, sums_of
-from hetertrain.core.aggregation.update import GROUPS_MAX, Partial
-from hetertrain.core.aggregator import Aggregator
-from hetertrain.core.events import Tick
-from hetertrain.core.frames import pack, unpack_as
-from hetertrain.core.gateway import Batch, Gateway
-from hetertrain.core.messages import Bundle, Outcome, PartialSums, Reason, Update
-from hetertrain.core.policy import EXAMPLES_CAP_FIRST, SYNC_PRESETS, Statistics, WeightPolicy
-from hetertrain.core.queue import Queued
-from hetertrain.core.recipe import RECIPE
-from hetertrain.logging import silent_logger
+from hetertrain_cloud.aggregator.merge.aggregator import Aggregator
+from hetertrain_core import codec
+from hetertrain_core.aggregation.gate import Gate, Seen
+from hetertrain_core.aggregation.partial_gate import CHANGE_MAX, examine_partial
+from hetertrain_core.aggregation.queue import Queued
+from hetertrain_core.aggregation.relay import bundle_of, read_partial, sums_of
+from hetertrain_core.aggregation.update import GROUPS_MAX, Partial
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.learning.policy import (
+    EXAMPLES_CAP_FIRST,
+    SYNC_PRESETS,
+    Statistics,
+    WeightPolicy,
+)
+from hetertrain_core.learning.recipe import RECIPE
+from hetertrain_core.protocol.events import Tick
+from hetertrain_core.protocol.frames import pack, unpack_as
+from hetertrain_core.protocol.messages import Bundle, Outcome, PartialSums, Reason, Update
 from hetertrain_edge.updates.forwarding import Form, Forwarding, Passage
+from hetertrain_edge.updates.gateway import Batch, Gateway
 from tests.support.builders import (
     SIZE,
     at_once,

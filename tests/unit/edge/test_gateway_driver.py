@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.storage.store import FILE, WAIT_SECONDS
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.model_content import VersionFloor
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.model_content import VersionFloor
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.storage.store import FILE, WAIT_SECONDS
+from hetertrain_core.transport import mqtt
 from tests.support.builders import SlowDisk, make_state
 from tests.support.nodes.gateway import USUAL, Gateway
 

@@ -4,19 +4,19 @@ from types import SimpleNamespace
 
 import pytest
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Assignment, JobOrder, NodeState
-from hetertrain.core.tiers import TIERS
-from hetertrain.errors import FrameError, StoreError
-from hetertrain.logging import silent_logger
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.server.downlink import Downlink
+from hetertrain_core.base.errors import FrameError, StoreError
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import Assignment, JobOrder, NodeState
+from hetertrain_core.transport import mqtt
 from hetertrain_edge.assembly import Relays, Site
 from hetertrain_edge.driver import GatewayDriver
 from hetertrain_edge.relay.cell_orders import CellOrders
-from hetertrain_edge.relay.cell_questions import CellQuestions
+from hetertrain_edge.relay.cell_queries import CellQuestions
 from tests.support.builders import write_now
 
 

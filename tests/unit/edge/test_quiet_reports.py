@@ -2,10 +2,10 @@
 
 import pytest
 
-from hetertrain.core.frames import pack
-from hetertrain.transport import mqtt
-from hetertrain.wire.cell_status import QUIET_SECONDS_MAX, ReportWanted, expanded
 from hetertrain_cloud.control.nodes.live import REPORT_SECONDS_MAX, LiveFleet
+from hetertrain_core.protocol.exchanges.cell_status import QUIET_SECONDS_MAX, ReportWanted, expanded
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.transport import mqtt
 from tests.support.builders import make_state
 from tests.support.cloud.depot import Depot
 

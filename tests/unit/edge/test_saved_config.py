@@ -8,13 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hetertrain.core.events import ConfigRecord, CutRecord, Record
-from hetertrain.core.model import Checkpoint, Model
-from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
-from hetertrain.errors import FrameError
-from hetertrain.storage.notes import seal, unseal
-from hetertrain.storage.store import FILE, Store
 from hetertrain_cloud.aggregator.journal import read_record, write_record
+from hetertrain_core.base.errors import FrameError
+from hetertrain_core.learning.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
+from hetertrain_core.protocol.events import ConfigRecord, CutRecord, Record
+from hetertrain_core.protocol.model import Checkpoint, Model
+from hetertrain_core.storage.notes import seal, unseal
+from hetertrain_core.storage.store import FILE, Store
 from hetertrain_edge.updates.saved_config import SavedConfig
 
 CONFIG = JobConfig(

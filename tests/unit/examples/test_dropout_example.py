@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from hetertrain import Node, Task
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_vehicle.trainer.trainer import Trainer
 from tests.support.paths import ROOT
 
 narrow_forward = runpy.run_path(str(ROOT / "examples/dropout/dropout.py"))["narrow_forward"]

@@ -2,8 +2,8 @@
 
 import runpy
 
-from hetertrain.task import Node, load_task
-from hetertrain_lab.sim.dealing import deal_table
+from hetertrain._task import Node, load_task
+from hetertrain_lab.sim.learning.dealing import deal_table
 from tests.support.paths import ROOT
 from tests.support.tasks.inspected import warnings_of
 

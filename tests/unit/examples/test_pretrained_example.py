@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from torch import nn
 
-from hetertrain.task import Node, write_tensors
+from hetertrain._task import Node, write_tensors
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet
 from tests.support.tasks.inspected import warnings_of

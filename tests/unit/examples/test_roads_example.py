@@ -11,8 +11,8 @@ import torch
 from safetensors.torch import load_file
 
 from hetertrain import Node
-from hetertrain.errors import TaskError
-from hetertrain_lab.bench.learning import roads
+from hetertrain_bench.learning import roads
+from hetertrain_core.base.errors import TaskError
 from tests.support.tasks.inspected import warnings_of
 
 ROADS = runpy.run_path(str(roads.TASK))

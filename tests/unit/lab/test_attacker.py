@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
+from hetertrain_lab.sim.learning.trainers import Attacker, SyntheticLearner
 from hetertrain_lab.sim.scenario import is_attacker
-from hetertrain_lab.sim.trainers import Attacker, SyntheticLearner
 
 
 @pytest.mark.parametrize("factor", [-1.0, 30.0])

@@ -5,8 +5,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hetertrain.core.model import Checkpoint
-from hetertrain.errors import SettingsError
+from hetertrain_bench.scale.offline_tasks import OfflineTask
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.baselines.server import Server, StepRule
 from hetertrain_lab.baselines.turns import (
     FEDADAM,
@@ -18,8 +19,7 @@ from hetertrain_lab.baselines.turns import (
     plan_turns,
     train_in_turns,
 )
-from hetertrain_lab.bench.scale.offline_tasks import OfflineTask
-from hetertrain_lab.sim.fleet_task import FleetTask
+from hetertrain_lab.sim.learning.fleet_task import FleetTask
 from hetertrain_lab.sim.scenario import parse_scenario
 
 TASK = f"{OfflineTask.__module__}:{OfflineTask.__name__}"

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from hetertrain.core.messages import NodeState
-from hetertrain.core.results.evaluation import Result, summarise
+from hetertrain_core.evaluation.evaluation import Result, summarise
+from hetertrain_core.protocol.messages import NodeState
 from hetertrain_lab.demo.ending import held_out_of, show_ending, verdict
 from hetertrain_lab.demo.fleet import Fleet
 from hetertrain_lab.demo.references import Reference, References

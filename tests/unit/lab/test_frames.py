@@ -8,8 +8,8 @@ import torch
 from pyarrow import parquet
 
 from hetertrain import read_table
-from hetertrain.errors import SettingsError
-from hetertrain_lab.sim.dealing import deal_table
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_lab.sim.learning.dealing import deal_table
 from hetertrain_lab.trial.data import as_path
 
 ROWS = pd.DataFrame({"car": [1, 2] * 3, "speed": np.arange(6.0)})

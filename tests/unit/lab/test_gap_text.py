@@ -4,7 +4,7 @@ from math import inf, nan
 
 import pytest
 
-from hetertrain.core.results.evaluation import Headline
+from hetertrain_core.evaluation.evaluation import Headline
 from hetertrain_lab.trial.gap import gap_percent, gap_text
 
 MAE, LOSS = Headline("mae", "min"), Headline("loss", "min")

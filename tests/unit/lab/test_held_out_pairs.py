@@ -7,7 +7,7 @@ from torch import nn
 from torch.nn import functional
 
 from hetertrain import metrics
-from hetertrain_lab.trial.held_out_pairs import HeldOutPairs
+from hetertrain_lab.trial.analysis.held_out_pairs import HeldOutPairs
 
 X = torch.randn(12, 3, generator=torch.Generator().manual_seed(0))
 CLASSES, BITS, NUMBERS = torch.arange(12) % 3, torch.arange(12) % 2, torch.linspace(0, 1, 12)

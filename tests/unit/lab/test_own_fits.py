@@ -24,10 +24,10 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from hetertrain import Task, try_task
-from hetertrain.errors import FindingsError, TaskError
+from hetertrain_core.base.errors import FindingsError, TaskError
 from hetertrain_lab.trial import run
+from hetertrain_lab.trial.checks.probe import probe_task
 from hetertrain_lab.trial.data import TrialData
-from hetertrain_lab.trial.probe import probe_task
 from hetertrain_lab.trial.process_state import importable, restored_state
 from hetertrain_lab.trial.settings import TrialSettings
 from tests.support.simulation.trials import no_forecast
@@ -382,7 +382,7 @@ LATE = """
 import pathlib, sys, torch
 from hetertrain import Task
 from hetertrain_lab.trial.data import TrialData
-from hetertrain_lab.trial.probe import probe_task
+from hetertrain_lab.trial.checks.probe import probe_task
 from hetertrain_lab.trial.settings import TrialSettings
 
 class Late(Task):

@@ -16,11 +16,11 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from hetertrain import Node, Task
-from hetertrain.errors import TrainError
+from hetertrain_core.base.errors import TrainError
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.reports.report import POOLED, Report, Run, _advice
-from hetertrain_lab.sim.fleet_task import FleetTask
-from hetertrain_lab.sim.pooling import pool_data
+from hetertrain_lab.sim.learning.fleet_task import FleetTask
+from hetertrain_lab.sim.learning.pooling import pool_data
 
 NODES = tuple(Node(id=f"car-{i}", labels={"index": str(i)}, seed=i) for i in range(3))
 Pair = namedtuple("Pair", "x y")

@@ -11,19 +11,19 @@ import pytest
 import torch
 
 from hetertrain import try_task
-from hetertrain.core.results.evaluation import Headline, Result, summarise
-from hetertrain.errors import SettingsError
-from hetertrain.task import Node
-from hetertrain.task.private import examine
-from hetertrain_cloud.operator.question_commands import BOUNDS
-from hetertrain_cloud.privacy_options import PrivacyOptions
+from hetertrain._task import Node
+from hetertrain._task.private import examine
+from hetertrain_cloud.operator.queries.query_commands import BOUNDS
+from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
 from hetertrain_lab.reports.privacy_report import Outcome, PrivacyReport
-from hetertrain_lab.sim.fleet_task import FleetTask
+from hetertrain_lab.sim.learning.fleet_task import FleetTask
 from hetertrain_lab.trial import private
+from hetertrain_lab.trial.analysis.verdict import job_command
 from hetertrain_lab.trial.settings import TrialSettings
-from hetertrain_lab.trial.verdict import job_command
-from hetertrain_vehicle.training.private_step import private_delta
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_vehicle.trainer.private_step import private_delta
+from hetertrain_vehicle.trainer.trainer import Trainer
 from tests.support.tasks.frozen_tasks import Line
 
 SAMPLE = Node(id="sample")

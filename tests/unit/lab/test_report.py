@@ -11,8 +11,8 @@ import pytest
 from matplotlib.figure import Figure
 from rich.console import Console
 
-from hetertrain.core.messages import NodeState
-from hetertrain.wire.reports import AggregatorStatus
+from hetertrain_core.protocol.exchanges.reports import AggregatorStatus
+from hetertrain_core.protocol.messages import NodeState
 from hetertrain_lab.reports.live import FleetView, human_bytes, sparkline
 from hetertrain_lab.reports.report import (
     POOLED,

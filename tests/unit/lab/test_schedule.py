@@ -5,11 +5,11 @@ from itertools import chain, pairwise
 import pytest
 import torch
 
-from hetertrain.errors import SettingsError
-from hetertrain.task import Node
+from hetertrain._task import Node
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, Schedule, plan_trips
+from hetertrain_core.base.errors import SettingsError
 from hetertrain_lab.built_in import arrived
-from hetertrain_lab.sim.arrival import with_share
+from hetertrain_lab.sim.learning.arrival import with_share
 from hetertrain_lab.sim.scenario import parse_scenario
 
 

@@ -12,13 +12,13 @@ import pytest
 import torch
 from torch import nn
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.errors import TaskError, TrainError
-from hetertrain.task import Node, layout_of, load_task, measure, read_tensors, write_tensors
+from hetertrain._task import Node, layout_of, load_task, measure, read_tensors, write_tensors
+from hetertrain_core.base.errors import TaskError, TrainError
+from hetertrain_core.protocol.frames import pack, unpack
 from hetertrain_lab import digits, driving
 from hetertrain_lab.digits import DigitsTask
 from hetertrain_lab.driving import DrivingTask
-from hetertrain_vehicle.training.batches import repeated
+from hetertrain_vehicle.trainer.data.batches import repeated
 from tests.support.builders import make_status
 
 NUM_NODES = 12

@@ -2,8 +2,8 @@
 
 import pytest
 
-from hetertrain.errors import SettingsError, TableError
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS as DAY
+from hetertrain_core.base.errors import SettingsError, TableError
 from hetertrain_lab.sim.scenario import load_scenario, parse_scenario
 from hetertrain_lab.sim.simulator import simulate
 from hetertrain_lab.sim.trip_table import DELAY_SECONDS_MAX, TripTable

@@ -12,7 +12,7 @@ import yaml
 from packaging.version import Version
 
 from tests.support.paths import ROOT
-from tests.support.skips import ALLOWED
+from tests.support.plugins.skips import ALLOWED
 from tests.support.waiting import WAIT_SECONDS
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -47,7 +47,7 @@ def run_pytest(folder, *arguments, **variables):
 def test_a_skip_fails_in_ci_unless_its_reason_is_listed(tmp_path, strict, summary):
     (tmp_path / "test_some.py").write_text(TESTS)
     (tmp_path / "test_module.py").write_text("import pytest\npytest.importorskip('not_there')\n")
-    arguments = ["-p", "tests.support.skips", "--continue-on-collection-errors"]
+    arguments = ["-p", "tests.support.plugins.skips", "--continue-on-collection-errors"]
     assert summary in run_pytest(tmp_path, *arguments, STRICT_SKIPS=strict).splitlines()[-1]
 
 
@@ -69,7 +69,9 @@ def test_plain(): need("sh", "script/sh")
 def test_a_run_ends_with_the_tests_that_a_missing_program_left_out(tmp_path, workers):
     (tmp_path / "test_some.py").write_text(NEEDY)
 
-    printed = run_pytest(tmp_path, "-ra", "-p", "tests.support.skips", "-p", "xdist", "-n", workers)
+    printed = run_pytest(
+        tmp_path, "-ra", "-p", "tests.support.plugins.skips", "-p", "xdist", "-n", workers
+    )
 
     title, *listed, summary = printed.splitlines()[-6:]
     assert "tests that were left out" in title
@@ -85,7 +87,7 @@ def test_a_run_ends_with_the_tests_that_a_missing_program_left_out(tmp_path, wor
 
 def test_a_missing_program_fails_in_ci(tmp_path):
     (tmp_path / "test_some.py").write_text(NEEDY)
-    printed = run_pytest(tmp_path, "-p", "tests.support.skips", STRICT_SKIPS="1")
+    printed = run_pytest(tmp_path, "-p", "tests.support.plugins.skips", STRICT_SKIPS="1")
     assert "1 failed, 1 passed, 2 errors" in printed.splitlines()[-1]
 
 
@@ -121,7 +123,7 @@ def test_a_hung_test_fails_by_name(tmp_path, name, limits, summary):
         "-p",
         "timeout",
         "-p",
-        "tests.support.hangs",
+        "tests.support.plugins.hangs",
     ]
 
     printed = run_pytest(tmp_path, *ours, *limits.split(), "-k", name, "test_some.py")
@@ -147,7 +149,7 @@ def test_nothing(): pass
 def test_a_tests_cost_includes_its_ended_and_its_running_children(tmp_path):
     (tmp_path / "test_some.py").write_text(COSTLY)
 
-    printed = run_pytest(tmp_path, "-p", "tests.support.costs.plugin", "--costs=costs")
+    printed = run_pytest(tmp_path, "-p", "tests.support.plugins.costs", "--costs=costs")
 
     costly, free = map(json.loads, (tmp_path / "costs").read_text().splitlines())
     assert (costly["interpreter_starts"], free["interpreter_starts"]) == (2, 0)
@@ -161,7 +163,7 @@ def test_the_github_workflow_tests_the_trainer_on_the_oldest_allowed_pytorch():
     allowed = " ".join(PYPROJECT["project"]["optional-dependencies"]["vehicle"])
     oldest = Version(re.search(r"torch>=([\d.]+)", allowed)[1])
     assert Version(re.search(r"torch==(\S+)", install)[1]) == oldest
-    assert {"tests/unit/vehicle/training", "tests/unit/shared/task"} <= set(test.split())
+    assert {"tests/unit/vehicle/trainer", "tests/unit/library/task"} <= set(test.split())
 
 
 def test_every_allowed_build_backend_knows_our_licence_fields():

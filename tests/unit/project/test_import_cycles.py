@@ -4,7 +4,7 @@ from graphlib import TopologicalSorter
 
 import grimp
 
-PARTS = ("", "_cloud", "_edge", "_vehicle", "_lab")
+PARTS = ("", "_core", "_cloud", "_edge", "_vehicle", "_lab", "_bench")
 
 
 def test_no_modules_form_an_import_cycle():

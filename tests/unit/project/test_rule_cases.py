@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from hetertrain.core import algorithm
-from hetertrain.core.recipe import RECIPE
+from hetertrain_core.learning import algorithm
+from hetertrain_core.learning.recipe import RECIPE
 from tests.support.simulation.rules.__main__ import PAGE, row
 from tests.support.simulation.rules.cases import CASES, FIGURES
 from tests.support.simulation.rules.gains import Runs, pays

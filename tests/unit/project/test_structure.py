@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from hetertrain_cloud.control.jobs.jobs import JobSpecification
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.training.jobs import JobSpecification
-from hetertrain_edge.cell.settings import CellSettings
+from hetertrain_edge.shard.settings import CellSettings
 from hetertrain_vehicle.settings import VehicleSettings
-from tests.support.marks import SLOW_FILE
 from tests.support.paths import ROOT
+from tests.support.plugins.marks import SLOW_FILE
 
 PAGES = [*ROOT.glob("*.md"), *sorted((ROOT / "docs").rglob("*.md"))]
 SOURCES = sorted(ROOT.glob("*/hetertrain*/**/*.py"))
@@ -29,13 +29,13 @@ def test_imports_keep_their_direction_and_the_core_does_no_io() -> None:
 
 def test_only_one_file_touches_the_mqtt_client() -> None:
     users = [path.relative_to(ROOT).as_posix() for path in SOURCES if "paho" in _imports(path)]
-    assert users == ["shared/hetertrain/transport/mqtt.py"]
+    assert users == ["shared/hetertrain_core/transport/mqtt.py"]
 
 
 def test_only_one_file_touches_the_library_of_logs() -> None:
     """It is imported in a way that keeps out what draws tables."""
     users = [path.relative_to(ROOT).as_posix() for path in SOURCES if "structlog" in _imports(path)]
-    assert users == ["shared/hetertrain/logging.py"]
+    assert users == ["shared/hetertrain_core/base/logging.py"]
 
 
 def test_nothing_that_travels_or_is_kept_is_pickled() -> None:
@@ -48,9 +48,9 @@ def test_an_agent_loads_large_libraries_only_when_it_uses_them(tmp_path: Path) -
     code = (
         "import pathlib, sys, hetertrain_vehicle.cli, hetertrain_vehicle.agent\n"
         "assert not {'asyncio', 'cryptography'} & sys.modules.keys()\n"
-        "import hetertrain.identity.enrolment\n"
+        "import hetertrain_core.identity.enrolment\n"
         "assert 'httpx2' not in sys.modules\n"
-        "hetertrain.config.read_text(pathlib.Path(sys.argv[1]), 'the settings')\n"
+        "hetertrain_core.base.config.read_text(pathlib.Path(sys.argv[1]), 'the settings')\n"
         "assert not {'charset_normalizer', 'humanize', 'psutil'} & sys.modules.keys()\n"
         "import asyncio, rich, structlog\n"
         "asyncio.run(structlog.get_logger().ainfo('works'))"
@@ -60,15 +60,16 @@ def test_an_agent_loads_large_libraries_only_when_it_uses_them(tmp_path: Path) -
 
 def test_a_command_that_reads_loads_no_cryptography_and_builds_no_validator() -> None:
     code = (
-        "import sys, types, hetertrain.cli, hetertrain.identity.control\n"
-        "hetertrain.cli.main(['--help'])\n"
+        "import sys, types, hetertrain._cli, hetertrain_core.identity.control\n"
+        "hetertrain._cli.main(['--help'])\n"
         "from hetertrain_cloud.client import routes\n"
         "from hetertrain_cloud.operator.transport import Client\n"
         "answer = types.SimpleNamespace(content=b'{}', json=dict)\n"
         "client = Client(types.SimpleNamespace(ask=lambda *_, **__: answer))\n"
         "found = client.send(routes.show_job('fuel')), client.send(routes.list_nodes())\n"
         "assert not any(each.__pydantic_complete__ for each in found)\n"
-        "assert not {'cryptography', 'hetertrain.ota.fleet_comparison'} & sys.modules.keys()"
+        "assert 'cryptography' not in sys.modules\n"
+        "assert 'hetertrain_cloud.decisions.fleet_comparison' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=300)
 
@@ -76,7 +77,7 @@ def test_a_command_that_reads_loads_no_cryptography_and_builds_no_validator() ->
 def test_an_agent_and_a_gateway_never_import_torch_or_what_draws_tables() -> None:
     code = (
         "import sys, hetertrain_vehicle.cli, hetertrain_vehicle.agent, "
-        "hetertrain_vehicle.training.trainer_process, "
+        "hetertrain_vehicle.trainer.process.trainer_process, "
         "hetertrain_edge.service; sys.exit(bool({'torch', 'rich'} & sys.modules.keys()))"
     )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -12,11 +12,12 @@ from pathlib import Path
 import pytest
 import yaml
 
-from hetertrain import child_process, cli, config
-from hetertrain.transport.mqtt import Connection
-from hetertrain_edge.cell.settings import CellSettings
+from hetertrain import _cli
+from hetertrain_core.base import child_process, config
+from hetertrain_core.transport.mqtt import Connection
+from hetertrain_edge.shard.settings import CellSettings
 from hetertrain_vehicle.agent import LAST_REPORT_SECONDS
-from hetertrain_vehicle.training.trainer_process import END_SECONDS
+from hetertrain_vehicle.trainer.process.trainer_process import END_SECONDS
 from tests.support.paths import ROOT
 
 UNITS = {
@@ -41,7 +42,7 @@ def read(part: str) -> dict[str, str]:
 @pytest.mark.parametrize("part", UNITS)
 def test_a_unit_starts_its_part_again_for_ever_and_lets_it_end_in_peace(part: str) -> None:
     unit = read(part)
-    assert COMMANDS[part][0] in cli.installed_commands()
+    assert COMMANDS[part][0] in _cli.installed_commands()
     home = f"/var/lib/{unit['StateDirectory']}"
     flags = ["--config", f"{home}/hetertrain.toml", "--log-json"]
     assert unit["ExecStart"].split() == [INSTALLED, *COMMANDS[part], *flags]

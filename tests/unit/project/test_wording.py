@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from hetertrain.cli import installed_commands
-from hetertrain.cli.overview import top_help
-from hetertrain.cli.parser import build_parser, command_parsers
+from hetertrain._cli import installed_commands
+from hetertrain._cli.overview import top_help
+from hetertrain._cli.parser import build_parser, command_parsers
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE
 from tests.support.paths import ROOT
 

@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from hetertrain.core.messages import NodeState
-from hetertrain.live.table import SignalsHeard
-from hetertrain.service import MAILBOX_EVENTS_MAX, Mailbox
-from hetertrain.wire import topics
+from hetertrain._data.live.table import SignalsHeard
+from hetertrain_core.link.service import MAILBOX_EVENTS_MAX, Mailbox
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.messages import NodeState
 from hetertrain_vehicle import agent as agent_module
-from hetertrain_vehicle.training.trainer_supervisor import Said
+from hetertrain_vehicle.trainer.process.trainer_supervisor import Said
 from tests.support.nodes.virtual_agent import NODE, Data, Run, plan
 
 CHECK_SECONDS = 1.5

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hetertrain.errors import SettingsError
+from hetertrain_core.base.errors import SettingsError
 from hetertrain_vehicle.settings import VehicleSettings
 
 DEPOT = "depot-1=depot.local:8883"

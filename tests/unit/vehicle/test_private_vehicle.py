@@ -7,26 +7,26 @@ from datetime import UTC, datetime
 
 import pytest
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Assignment
-from hetertrain.core.node.worker import Worker
-from hetertrain.core.policy import SYNC_PRESETS
-from hetertrain.core.private import Call
-from hetertrain.core.rules.eligibility import first_unmet, parse_rules
-from hetertrain.core.tiers import TIERS
-from hetertrain.logging import silent_logger
-from hetertrain.storage.outbox import Outbox
-from hetertrain.storage.store import FILE, Store
-from hetertrain.transport import mqtt
-from hetertrain.transport.pipe import TrainerReady
-from hetertrain.wire import topics
-from hetertrain.wire.node.uplink import Uplink
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.training.jobs import wanted_jobs
-from hetertrain_vehicle.driver import VehicleDriver
-from hetertrain_vehicle.inspection import Nowhere
+from hetertrain_cloud.control.jobs.jobs import wanted_jobs
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.learning.policy import SYNC_PRESETS
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import Assignment
+from hetertrain_core.protocol.private import Call
+from hetertrain_core.protocol.rules.eligibility import first_unmet, parse_rules
+from hetertrain_core.storage.outbox import Outbox
+from hetertrain_core.storage.store import FILE, Store
+from hetertrain_core.transport import mqtt
+from hetertrain_core.transport.pipes.pipe import TrainerReady
+from hetertrain_vehicle.commands.inspection import Nowhere
+from hetertrain_vehicle.driver.driver import VehicleDriver
 from hetertrain_vehicle.private.kind import note_privacy, works_privately
 from hetertrain_vehicle.settings import VehicleSettings
+from hetertrain_vehicle.worker.worker import Worker
 from tests.support.nodes.assignments import TASK, choice, taken
 
 PIN = {"key_holder_fingerprint": "0" * 64}

@@ -4,14 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import Chunk, Pull
-from hetertrain.core.private import PrivateState
-from hetertrain.service import first_state
-from hetertrain.wire import topics
-from hetertrain.wire.evaluation import BlobChunk
-from hetertrain.wire.files import FileChunk
-from hetertrain.wire.node.received import Cause, ReceivedBytes, by_cause
+from hetertrain_core.evaluation.messages import BlobChunk
+from hetertrain_core.link.service import first_state
+from hetertrain_core.link.uplink.received import Cause, ReceivedBytes, by_cause
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.files import FileChunk
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.messages import Chunk, Pull
+from hetertrain_core.protocol.private import PrivateState
 from tests.support.nodes.virtual_agent import Data, Run, plan
 
 STATE = first_state(node="car", job="job", cell="cloud", tier="t2", role="vehicle")

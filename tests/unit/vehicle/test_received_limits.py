@@ -13,27 +13,27 @@ import httpx2
 import numpy as np
 import pytest
 
-from hetertrain.core.description import ModelDescription
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Assignment, Begin, Invitation, ModelContent, NodeState
-from hetertrain.core.model import Checkpoint, Model, model_digest
-from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig
-from hetertrain.core.private import PRIVATE
-from hetertrain.errors import ControlError, CredentialError, FrameError, LayoutError
-from hetertrain.identity.control import ControlClient
-from hetertrain.identity.issued import verify_enrolment
-from hetertrain.logging import silent_logger
-from hetertrain.ota.downloads import Downloads
-from hetertrain.ota.messages import Recall
-from hetertrain.storage.model_cache import ModelCache
-from hetertrain.upgrade import prepare_gateway
-from hetertrain.wire import topics
-from hetertrain.wire.files import FileChunk
-from hetertrain.wire.model_content import head_of, whole_content
-from hetertrain.wire.server.downlink import Downlink
-from hetertrain.wire.transfer import Sender
-from hetertrain_cloud.options import JobOptions
-from hetertrain_vehicle.ota.releases import Releases
+from hetertrain_cloud.schemas.options.job_options import JobOptions
+from hetertrain_core.base.errors import ControlError, CredentialError, FrameError, LayoutError
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.identity.control import ControlClient
+from hetertrain_core.identity.issued import verify_enrolment
+from hetertrain_core.learning.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.description import ModelDescription
+from hetertrain_core.protocol.exchanges.files import FileChunk
+from hetertrain_core.protocol.exchanges.model_content import head_of, whole_content
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import Assignment, Begin, Invitation, ModelContent, NodeState
+from hetertrain_core.protocol.model import Checkpoint, Model, model_digest
+from hetertrain_core.protocol.private import PRIVATE
+from hetertrain_core.protocol.transfer import Sender
+from hetertrain_core.releases.files.downloads import Downloads
+from hetertrain_core.releases.messages import Recall
+from hetertrain_core.storage.model_cache import ModelCache
+from hetertrain_core.storage.upgrade import prepare_gateway
+from hetertrain_vehicle.releases.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.assignments import choice, order
 from tests.support.nodes.enrolment import URL, answer
@@ -278,7 +278,7 @@ def test_no_file_of_more_than_4_gib_is_fetched_whatever_is_expected(tmp_path):
 
 
 def test_a_version_over_the_size_limit_is_refused_when_it_is_announced(monkeypatch):
-    monkeypatch.setattr("hetertrain.wire.node.reassembly.MODEL_BYTES_MAX", 4096)
+    monkeypatch.setattr("hetertrain_core.link.uplink.reassembly.MODEL_BYTES_MAX", 4096)
     begin = Begin(node="cloud", seq=1, size_bytes=4097, chunk_bytes=512, digest="x")
 
     heard = uplink().received(topics.inbox("car"), pack(begin), 0.0)

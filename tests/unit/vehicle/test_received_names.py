@@ -8,20 +8,20 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from hetertrain.core.frames import Message, pack, unpack
-from hetertrain.core.messages import Assignment, WantedJob
-from hetertrain.errors import CredentialError, FrameError
-from hetertrain.identity.check_in import CellJob
-from hetertrain.identity.issued import verify_enrolment
-from hetertrain.logging import silent_logger
-from hetertrain.ota.downloads import Downloads
-from hetertrain.ota.messages import Recall, Release
-from hetertrain.ota.packages import sign_release
-from hetertrain.ota.release import Manifest
-from hetertrain.privacy.statistics import check_file_name
-from hetertrain.wire.files import FileChunk, FileRequest
-from hetertrain_vehicle.ota.assignment import Choice
-from hetertrain_vehicle.ota.stored_assignment import FILE
+from hetertrain_core.base.errors import CredentialError, FrameError
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.identity.check_in import CellJob
+from hetertrain_core.identity.issued import verify_enrolment
+from hetertrain_core.privacy.statistics import check_file_name
+from hetertrain_core.protocol.exchanges.files import FileChunk, FileRequest
+from hetertrain_core.protocol.frames import Message, pack, unpack
+from hetertrain_core.protocol.messages import Assignment, WantedJob
+from hetertrain_core.releases.files.downloads import Downloads
+from hetertrain_core.releases.messages import Recall, Release
+from hetertrain_core.releases.packages.packages import sign_release
+from hetertrain_core.releases.release import Manifest
+from hetertrain_vehicle.releases.assignment import Choice
+from hetertrain_vehicle.releases.stored_assignment import FILE
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.compat.stored import files
 from tests.support.nodes.assignments import TASK, choice, order, taken

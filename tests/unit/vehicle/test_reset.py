@@ -5,11 +5,11 @@ import os
 
 import pytest
 
-from hetertrain.cli import main
-from hetertrain.errors import SettingsError, StoreError
-from hetertrain.identity.enrolment import write_enrolment
-from hetertrain.logs import cache_files
-from hetertrain.storage.database import own_directory
+from hetertrain._cli import main
+from hetertrain._data.logs import cache_files
+from hetertrain_core.base.errors import SettingsError, StoreError
+from hetertrain_core.identity.enrolment import write_enrolment
+from hetertrain_core.storage.database import own_directory
 from hetertrain_vehicle.recording import archive
 from tests.support.nodes.enrolment import URL, verified
 from tests.support.nodes.recording import Car

@@ -9,16 +9,16 @@ import threading
 
 import pytest
 
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import Assignment
-from hetertrain.logging import silent_logger
-from hetertrain.ota.downloads import Downloads
-from hetertrain.storage.counts import CountsFile
-from hetertrain.storage.store import FILE, Store
-from hetertrain.wire.files import Download, FileChunk
-from hetertrain_vehicle.ota.assignment import Choice
-from hetertrain_vehicle.training.batches import Position
-from hetertrain_vehicle.training.trainer_state import TrainerState
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.protocol.exchanges.files import Download, FileChunk
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.messages import Assignment
+from hetertrain_core.releases.files.downloads import Downloads
+from hetertrain_core.storage.counts import CountsFile
+from hetertrain_core.storage.store import FILE, Store
+from hetertrain_vehicle.releases.assignment import Choice
+from hetertrain_vehicle.trainer.data.batches import Position
+from hetertrain_vehicle.trainer.trainer_state import TrainerState
 from tests.support.builders import SlowDisk
 from tests.support.nodes.virtual_agent import NODE, Data, Run
 from tests.support.waiting import WAIT_SECONDS
@@ -36,7 +36,7 @@ def test_a_trainers_older_state_stays_until_the_newer_is_synced(tmp_path, monkey
     TrainerState(tmp_path).save_position(Position(1), "files")
     answers, waited = threading.Event(), []
     monkeypatch.setattr(os, "fsync", lambda _: waited.append(answers.wait(WAIT_SECONDS)))
-    monkeypatch.setattr("hetertrain_vehicle.training.trainer_state.POSITION_SECONDS_MIN", 0.0)
+    monkeypatch.setattr("hetertrain_vehicle.trainer.trainer_state.POSITION_SECONDS_MIN", 0.0)
     state = TrainerState(tmp_path, has_threads=True)
     for batches in range(2, 100):
         state.save_position(Position(batches), "files")

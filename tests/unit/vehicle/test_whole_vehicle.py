@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from hetertrain.errors import SettingsError
-from hetertrain.live.table import SIGNALS_MAX, SignalsHeard, SignalTable, read_signals
+from hetertrain._data.live.table import SIGNALS_MAX, SignalsHeard, SignalTable, read_signals
+from hetertrain_core.base.errors import SettingsError
 from hetertrain_vehicle.rules import network_type
 from hetertrain_vehicle.rules.permission import Permissions
 from hetertrain_vehicle.settings import VehicleSettings

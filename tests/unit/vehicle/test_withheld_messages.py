@@ -16,15 +16,15 @@ from structlog.testing import CapturingLogger
 from torch.utils.data import DataLoader, Dataset
 
 from hetertrain import Node, Task, read_trips
-from hetertrain.core.description import ModelDescription
-from hetertrain.core.model import Checkpoint, Model
-from hetertrain.errors import LayoutError, NoDataError, TaskError, TrainError
-from hetertrain.task.redaction import WITHHELD, redacted_message
-from hetertrain.transport.pipe import TrainerReady, TrainFailed
-from hetertrain.wire.evaluation import Candidate, EvaluationPlan
-from hetertrain.wire.node.log_share import LogShare
-from hetertrain_vehicle.training.trainer_loop import serve
-from hetertrain_vehicle.training.trainer_supervisor import Said, TrainerSupervisor
+from hetertrain._task.redaction import WITHHELD, redacted_message
+from hetertrain_core.base.errors import LayoutError, NoDataError, TaskError, TrainError
+from hetertrain_core.evaluation.messages import Candidate, EvaluationPlan
+from hetertrain_core.link.uplink.log_share import LogShare
+from hetertrain_core.protocol.description import ModelDescription
+from hetertrain_core.protocol.model import Checkpoint, Model
+from hetertrain_core.transport.pipes.pipe import TrainerReady, TrainFailed
+from hetertrain_vehicle.trainer.process.trainer_loop import serve
+from hetertrain_vehicle.trainer.process.trainer_supervisor import Said, TrainerSupervisor
 from tests.support.builders import make_config
 from tests.support.nodes.vehicle import NONE, Wire, at_work
 from tests.support.waiting import WAIT_SECONDS

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, replace
 from typing import Any
 
-from hetertrain.core.private import restate
+from hetertrain_core.protocol.private import restate
 from hetertrain_vehicle.private.uplink import DISCLOSED, disclosed
 from hetertrain_vehicle.settings import VehicleSettings
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from hetertrain.core.private import PRIVATE_NEED
-from hetertrain.logging import Logger
-from hetertrain_vehicle.ota.assignment import Choice
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.protocol.private import PRIVATE_NEED
+from hetertrain_vehicle.releases.assignment import Choice
 from hetertrain_vehicle.settings import VehicleSettings
 
 MARK = "private"

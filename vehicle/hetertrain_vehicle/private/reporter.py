@@ -17,13 +17,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from hetertrain.core.model import Model
-from hetertrain.core.private import STEPS_MAX, Call
-from hetertrain.errors import PrivacyError
-from hetertrain.privacy.learning import step_bound
-from hetertrain.privacy.plan import Plan, Scope, read_plan
-from hetertrain.privacy.reports import Envelope
-from hetertrain.privacy.spread import due_batch
+from hetertrain_core.base.errors import PrivacyError
+from hetertrain_core.privacy.learning import step_bound
+from hetertrain_core.privacy.plan import Plan, Scope, read_plan
+from hetertrain_core.privacy.reports import Envelope
+from hetertrain_core.privacy.spread import due_batch
+from hetertrain_core.protocol.model import Model
+from hetertrain_core.protocol.private import STEPS_MAX, Call
 
 MISMATCH = "its task has another model than the job's plan"
 

@@ -10,14 +10,14 @@ from math import inf
 
 import numpy as np
 
-from hetertrain.codec.payload import Memory, array
-from hetertrain.core.layout import Vector
-from hetertrain.core.model import plain_integers
-from hetertrain.core.node.trainer_slot import Activity, Presence, TrainerSlot
-from hetertrain.core.private import TURN_SECONDS_MAX, PrivateCommand, turn_seconds
-from hetertrain.logging import Logger
-from hetertrain_vehicle.interface import TrainerPort
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.codec.payload import Memory, array
+from hetertrain_core.learning.layout import Vector
+from hetertrain_core.protocol.model import plain_integers
+from hetertrain_core.protocol.private import TURN_SECONDS_MAX, PrivateCommand, turn_seconds
+from hetertrain_vehicle.driver.interface import TrainerPort
 from hetertrain_vehicle.private.reporter import Train
+from hetertrain_vehicle.worker.trainer_slot import Activity, Presence, TrainerSlot
 
 MASKING_SECONDS, MASKING_SHARE = 1.0, 0.25
 """The end of a fixed turn is for masking and charging: the time to clip depends on the values."""

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from hetertrain.core.frames import Message, carries, pack
-from hetertrain.core.messages import Assignment, Begin, Chunk, Missing, NodeState
-from hetertrain.core.policy import RETURN_SECONDS_MAX, RETURNS_PER_SECOND
-from hetertrain.core.private import Call, PrivateModel, PrivateState
-from hetertrain.errors import FrameError
-from hetertrain.wire.events import Outgoing
-from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.reports import LogLines
+from hetertrain_core.base.errors import FrameError
+from hetertrain_core.learning.policy import RETURN_SECONDS_MAX, RETURNS_PER_SECOND
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.protocol.exchanges.reports import LogLines
+from hetertrain_core.protocol.frames import Message, carries, pack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import Assignment, Begin, Chunk, Missing, NodeState
+from hetertrain_core.protocol.private import Call, PrivateModel, PrivateState
 
 DISCLOSED = (
     *("node", "job", "cell", "tier", "role", "agent", "is_online", "heartbeat_seconds"),

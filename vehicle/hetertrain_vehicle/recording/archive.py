@@ -21,11 +21,11 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from hetertrain.core.rules.recording import RecordPlan
-from hetertrain.errors import StoreError
-from hetertrain.logs import cache_files
-from hetertrain.storage.counts import CLOCK_SET
-from hetertrain.storage.files import write_whole
+from hetertrain._data.logs import cache_files
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.protocol.rules.recording import RecordPlan
+from hetertrain_core.storage.counts import CLOCK_SET
+from hetertrain_core.storage.files import write_whole
 from hetertrain_vehicle.recording import trip_file
 from hetertrain_vehicle.recording.sharing import shared_with
 from hetertrain_vehicle.recording.thinning import trips_to_thin

@@ -11,17 +11,17 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from hetertrain.core.frames import carries, pack, unpack_as
-from hetertrain.core.messages import Assignment, WantedJob
-from hetertrain.core.private import PRIVATE_NEED
-from hetertrain.core.rules.recording import RecordPlan, RecordPlans, Status
-from hetertrain.errors import FrameError, StoreError
-from hetertrain.host import REAL_HOST, Host
-from hetertrain.live.table import SignalsHeard
-from hetertrain.logging import Logger
-from hetertrain.storage.files import write_whole
-from hetertrain_vehicle.ota.assignment import job_refusal
+from hetertrain._data.live.table import SignalsHeard
+from hetertrain_core.base.errors import FrameError, StoreError
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.link.host import REAL_HOST, Host
+from hetertrain_core.protocol.frames import carries, pack, unpack_as
+from hetertrain_core.protocol.messages import Assignment, WantedJob
+from hetertrain_core.protocol.private import PRIVATE_NEED
+from hetertrain_core.protocol.rules.recording import RecordPlan, RecordPlans, Status
+from hetertrain_core.storage.files import write_whole
 from hetertrain_vehicle.recording import ERASED
+from hetertrain_vehicle.releases.assignment import job_refusal
 from hetertrain_vehicle.settings import VehicleSettings
 
 if TYPE_CHECKING:

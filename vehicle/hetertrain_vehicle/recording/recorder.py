@@ -14,9 +14,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from hetertrain.core.rules.recording import RecordPlan, Status
-from hetertrain.live.table import SignalsHeard, uptime
-from hetertrain.logging import Logger
+from hetertrain._data.live.table import SignalsHeard, uptime
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.protocol.rules.recording import RecordPlan, Status
 from hetertrain_vehicle.recording import ERASED, sharing, trip_file
 from hetertrain_vehicle.recording.archive import DAY_SECONDS, Archive
 from hetertrain_vehicle.recording.sampler import Sampler

@@ -10,10 +10,10 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from hetertrain.core.rules.eligibility import Value, parse_rules
-from hetertrain.core.rules.recording import RecordPlan
-from hetertrain.live.grid import Grid
-from hetertrain.live.table import SignalTable
+from hetertrain._data.live.grid import Grid
+from hetertrain._data.live.table import SignalTable
+from hetertrain_core.protocol.rules.eligibility import Value, parse_rules
+from hetertrain_core.protocol.rules.recording import RecordPlan
 from hetertrain_vehicle.rules.permission import unmet
 
 DIGITS = 10

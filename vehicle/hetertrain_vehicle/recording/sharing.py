@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
 
-from hetertrain.core.rules.recording import RecordPlan
+from hetertrain_core.protocol.rules.recording import RecordPlan
 from hetertrain_vehicle.recording.trip_file import Recording
 
 

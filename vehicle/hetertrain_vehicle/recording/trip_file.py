@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from hetertrain.core.rules.recording import RecordPlan
-from hetertrain.storage.files import sync
+from hetertrain_core.protocol.rules.recording import RecordPlan
+from hetertrain_core.storage.files import sync
 from hetertrain_vehicle.recording.sampler import quoted
 
 NAME = re.compile(r"\d{8}-\d{8}T\d{6}Z\.csv\.gz")

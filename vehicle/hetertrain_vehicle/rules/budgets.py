@@ -16,12 +16,12 @@ from datetime import date, datetime
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.reasons import Code, Coded
-from hetertrain.errors import StoreError
-from hetertrain.logging import Logger
-from hetertrain.storage.counts import CLOCK_SET, DAY, MONTH, CountsFile, turn_to
-from hetertrain.storage.database import used_bytes
-from hetertrain.storage.store import Store
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.base.reasons import Code, Coded
+from hetertrain_core.storage.counts import CLOCK_SET, DAY, MONTH, CountsFile, turn_to
+from hetertrain_core.storage.database import used_bytes
+from hetertrain_core.storage.store import Store
 from hetertrain_vehicle.rules.allowance import RESERVE_SHARE, Allowance, Transfers
 
 FILE = "ledger.json"

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 
-from hetertrain.core.rules.eligibility import Rule
+from hetertrain_core.protocol.rules.eligibility import Rule
 
 
 def forbidden_signal(rule: Rule, allowed: Sequence[str]) -> str:

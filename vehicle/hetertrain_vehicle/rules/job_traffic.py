@@ -1,16 +1,16 @@
-"""Counts one job's bytes in the month, for ``core.pacing.budget``, and keeps them over restarts."""
+"""Counts one job's bytes in the month, for ``pacing.budget``, and keeps them over restarts."""
 
 from __future__ import annotations
 
 import json
 
-from hetertrain.core.frames import carries
-from hetertrain.core.messages import Chunk
-from hetertrain.core.pacing.budget import month_of
-from hetertrain.core.recipe import DAY
-from hetertrain.storage.store import Store
-from hetertrain.wire.node.received import is_for_evaluation
-from hetertrain.wire.planes import Planes
+from hetertrain_core.aggregation.pacing.budget import month_of
+from hetertrain_core.learning.recipe import DAY
+from hetertrain_core.link.uplink.received import is_for_evaluation
+from hetertrain_core.protocol.exchanges.planes import Planes
+from hetertrain_core.protocol.frames import carries
+from hetertrain_core.protocol.messages import Chunk
+from hetertrain_core.storage.store import Store
 
 UNSAVED_SHARE = 0.0002
 """A power cut loses at most this share of the budget, for about 5,000 writes a month."""

@@ -1,6 +1,6 @@
 """May the vehicle train now, may it use its link, and if not, why not?
 
-The rules are the job's and the owner's (``core.rules.eligibility``), over what the vehicle knows of
+The rules are the job's and the owner's (``rules.eligibility``), over what the vehicle knows of
 itself (``signals``); what may be used up is the owner's alone (``budgets``).
 """
 
@@ -11,8 +11,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from hetertrain.core.messages import ReleaseState
-from hetertrain.core.rules.eligibility import (
+from hetertrain._data.live.table import POSITION, Position, SignalsHeard, SignalTable
+from hetertrain_core.link.uplink.received import ReceivedBytes
+from hetertrain_core.protocol.messages import ReleaseState
+from hetertrain_core.protocol.rules.eligibility import (
     CELL,
     NETWORK,
     TIME,
@@ -23,8 +25,6 @@ from hetertrain.core.rules.eligibility import (
     names_in,
     parse_rules,
 )
-from hetertrain.live.table import POSITION, Position, SignalsHeard, SignalTable
-from hetertrain.wire.node.received import ReceivedBytes
 from hetertrain_vehicle.rules.allowance import Transfers
 from hetertrain_vehicle.rules.budgets import Ledger
 from hetertrain_vehicle.rules.job_rules import forbidden_signal

@@ -16,15 +16,15 @@ from typing import Any
 import msgpack
 from numpy.typing import ArrayLike
 
-from hetertrain.core.reasons import Code, Coded, opted_out
-from hetertrain.errors import LedgerError, PrivacyError, StoreError
-from hetertrain.privacy.accounting import DELTA, compose, epsilon_of, mu_of, plain_epsilon
-from hetertrain.privacy.masking import make_report
-from hetertrain.privacy.plan import Plan, Scope, read_plan
-from hetertrain.privacy.records import Record
-from hetertrain.privacy.reports import Report
-from hetertrain.storage.counts import CLOCK_SET
-from hetertrain.storage.ledger import LedgerStore, part_name
+from hetertrain_core.base.errors import LedgerError, PrivacyError, StoreError
+from hetertrain_core.base.reasons import Code, Coded, opted_out
+from hetertrain_core.privacy.accounting import DELTA, compose, epsilon_of, mu_of, plain_epsilon
+from hetertrain_core.privacy.masking import make_report
+from hetertrain_core.privacy.plan import Plan, Scope, read_plan
+from hetertrain_core.privacy.records import Record
+from hetertrain_core.privacy.reports import Report
+from hetertrain_core.storage.counts import CLOCK_SET
+from hetertrain_core.storage.ledger import LedgerStore, part_name
 
 PLANS_MAX = 4096
 """No plan is ever forgotten, so further ones are refused."""

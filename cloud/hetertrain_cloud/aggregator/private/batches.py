@@ -24,14 +24,14 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from itertools import islice
 
-from hetertrain.core.aggregation.gate import accept, duplicate, quarantine
-from hetertrain.core.events import Waiting
-from hetertrain.core.messages import Reason, Verdict
-from hetertrain.core.private import Key, MaskedReport
-from hetertrain.errors import PrivacyError
-from hetertrain.privacy.plan import Plan
-from hetertrain.privacy.reports import REASONS, Report
-from hetertrain.privacy.spread import due_batch
+from hetertrain_core.aggregation.gate import accept, duplicate, quarantine
+from hetertrain_core.base.errors import PrivacyError
+from hetertrain_core.privacy.plan import Plan
+from hetertrain_core.privacy.reports import REASONS, Report
+from hetertrain_core.privacy.spread import due_batch
+from hetertrain_core.protocol.events import Waiting
+from hetertrain_core.protocol.messages import Reason, Verdict
+from hetertrain_core.protocol.private import Key, MaskedReport
 
 NEVER = 1 << 61
 OVERDUE_SECONDS = 86_400.0

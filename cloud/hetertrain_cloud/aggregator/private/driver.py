@@ -17,37 +17,6 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain.core.aggregation.gate import accept, quarantine
-from hetertrain.core.aggregation.new_version import NewVersion
-from hetertrain.core.aggregation.update import Contribution
-from hetertrain.core.description import ModelDescription
-from hetertrain.core.events import Waiting
-from hetertrain.core.exclusions import LEFT_OUT, Exclusions
-from hetertrain.core.frames import pack
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.messages import GATEWAY_ROLE, Content, NodeState, Outcome, Reason, Verdict
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.pacing.selection import Selection
-from hetertrain.core.private import Call, MaskedReport, PrivateState, ReportBundle
-from hetertrain.errors import FrameError, PrivacyError, SettingsError
-from hetertrain.key_holder.interface import Opened, open_batch
-from hetertrain.link.cell import Cell
-from hetertrain.link.cell import Event as CellEvent
-from hetertrain.link.upstream import Link
-from hetertrain.logging import Logger
-from hetertrain.privacy.learning import early_end_factor, is_clipped_sum
-from hetertrain.privacy.masking import blank_batch
-from hetertrain.privacy.plan import Plan, read_plan
-from hetertrain.privacy.reports import Refusal
-from hetertrain.storage.inbox import Inbox
-from hetertrain.storage.writer import Done, Writer
-from hetertrain.text import epsilon_text, first_of
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import FrameRefused
-from hetertrain.wire.private import frames_in, read_report
-from hetertrain.wire.reports import AggregatorStatus
-from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.aggregator.driver import WAITING_BYTES_MAX
 from hetertrain_cloud.aggregator.private.batches import NEVER, Batches, Held, tag_of
 from hetertrain_cloud.aggregator.private.journal import (
@@ -70,10 +39,53 @@ from hetertrain_cloud.aggregator.private.timetable import Timetable, time_text
 from hetertrain_cloud.aggregator.refusals import RefusalLog
 from hetertrain_cloud.aggregator.versions import JobVersions
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
-from hetertrain_cloud.key_holders import NamedKeyHolder
-from hetertrain_cloud.privacy_options import FIRST_STEPS
-from hetertrain_cloud.store.code_record import Code
-from hetertrain_cloud.store.privacy_record import VersionPrivacy, note_plan, note_privacy, plan_of
+from hetertrain_cloud.key_holder.interface import Opened, open_batch
+from hetertrain_cloud.key_holder.key_holders import NamedKeyHolder
+from hetertrain_cloud.schemas.options.privacy_options import FIRST_STEPS
+from hetertrain_cloud.store.new_version import NewVersion
+from hetertrain_cloud.store.records.code_record import Code
+from hetertrain_cloud.store.records.privacy_record import (
+    VersionPrivacy,
+    note_plan,
+    note_privacy,
+    plan_of,
+)
+from hetertrain_core.aggregation.gate import accept, quarantine
+from hetertrain_core.aggregation.pacing.selection import Selection
+from hetertrain_core.aggregation.update import Contribution
+from hetertrain_core.base.errors import FrameError, PrivacyError, SettingsError
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.base.text import epsilon_text, first_of
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.link.cell import Cell
+from hetertrain_core.link.cell import Event as CellEvent
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.link.private_reports import frames_in, read_report
+from hetertrain_core.link.upstream import Link
+from hetertrain_core.privacy.learning import early_end_factor, is_clipped_sum
+from hetertrain_core.privacy.masking import blank_batch
+from hetertrain_core.privacy.plan import Plan, read_plan
+from hetertrain_core.privacy.reports import Refusal
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.description import ModelDescription
+from hetertrain_core.protocol.events import Waiting
+from hetertrain_core.protocol.exchanges.reports import AggregatorStatus
+from hetertrain_core.protocol.exclusions import LEFT_OUT, Exclusions
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.link_events import FrameRefused
+from hetertrain_core.protocol.messages import (
+    GATEWAY_ROLE,
+    Content,
+    NodeState,
+    Outcome,
+    Reason,
+    Verdict,
+)
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.protocol.private import Call, MaskedReport, PrivateState, ReportBundle
+from hetertrain_core.storage.inbox import Inbox
+from hetertrain_core.storage.writer import Done, Writer
+from hetertrain_core.transport import mqtt
 
 INSTANCE_NOTE = "privacy instance"
 BATCH_BYTES_MAX = 2 << 30

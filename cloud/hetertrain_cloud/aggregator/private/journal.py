@@ -16,20 +16,20 @@ from typing import Any
 
 import numpy as np
 
-from hetertrain.core.frames import Message, Payload, message, unpack
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.messages import Count, Name
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.private import MaskedReport
-from hetertrain.errors import FrameError, StoreError
-from hetertrain.privacy.learning import PrivateStep
-from hetertrain.privacy.plan import Terms, read_plan
-from hetertrain.storage.database import read_database, store_errors
-from hetertrain.storage.store import FILE
 from hetertrain_cloud.aggregator.replay import Replay
 from hetertrain_cloud.store.checkpoints import CheckpointStore
 from hetertrain_cloud.store.history import LADDER, JobHistory, select
-from hetertrain_cloud.store.privacy_record import plan_of
+from hetertrain_cloud.store.records.privacy_record import plan_of
+from hetertrain_core.base.errors import FrameError, StoreError
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.privacy.learning import PrivateStep
+from hetertrain_core.privacy.plan import Terms, read_plan
+from hetertrain_core.protocol.frames import Message, Payload, message, unpack
+from hetertrain_core.protocol.messages import Count, Name
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.protocol.private import MaskedReport
+from hetertrain_core.storage.database import read_database, store_errors
+from hetertrain_core.storage.store import FILE
 
 
 @message(86)

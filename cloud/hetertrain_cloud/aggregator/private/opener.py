@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from hetertrain.core.retry import RetryDelay
-from hetertrain.errors import KeyHolderError, PrivacyError, StoreError
-from hetertrain.key_holder.interface import KeyHolderPort
-from hetertrain.logging import Logger
-from hetertrain.storage.writer import Done, Job, Writer
+from hetertrain_cloud.key_holder.interface import KeyHolderPort
+from hetertrain_core.base.errors import KeyHolderError, PrivacyError, StoreError
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.base.retry import RetryDelay
+from hetertrain_core.storage.writer import Done, Job, Writer
 
 
 class Opener:

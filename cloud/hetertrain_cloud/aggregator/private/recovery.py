@@ -7,20 +7,20 @@ from collections import Counter
 from dataclasses import replace
 from typing import Any
 
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.model import Checkpoint, Model
-from hetertrain.core.policy import JobConfig, SyncPolicy, WeightPolicy
-from hetertrain.core.private import PRIVATE
-from hetertrain.errors import SettingsError
-from hetertrain.privacy.plan import Plan
-from hetertrain.storage.inbox import Inbox
-from hetertrain.storage.store import Store
 from hetertrain_cloud.aggregator.private.batches import Batches, Held
 from hetertrain_cloud.aggregator.private.journal import Journal, repeat
 from hetertrain_cloud.aggregator.private.spoilers import Spoilers
 from hetertrain_cloud.aggregator.versions import JobVersions
-from hetertrain_cloud.options import JobOptions
-from hetertrain_cloud.privacy_options import FIRST_REPORTS, PrivacyOptions
+from hetertrain_cloud.schemas.options.job_options import JobOptions
+from hetertrain_cloud.schemas.options.privacy_options import FIRST_REPORTS, PrivacyOptions
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.learning.policy import JobConfig, SyncPolicy, WeightPolicy
+from hetertrain_core.privacy.plan import Plan
+from hetertrain_core.protocol.model import Checkpoint, Model
+from hetertrain_core.protocol.private import PRIVATE
+from hetertrain_core.storage.inbox import Inbox
+from hetertrain_core.storage.store import Store
 
 SPENT_NOTE, LEAD_NOTE, RUN_NOTE = "privacy spent", "privacy lead", "run"
 

@@ -17,10 +17,10 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 
-from hetertrain.storage.store import Store
-from hetertrain.text import first_of
 from hetertrain_cloud.aggregator.private.batches import Batches
 from hetertrain_cloud.aggregator.private.journal import ClosedBatch
+from hetertrain_core.base.text import first_of
+from hetertrain_core.storage.store import Store
 
 DROPPED_MIN, ALONE_MIN = 3, 2
 _NOTE = "privacy checks"

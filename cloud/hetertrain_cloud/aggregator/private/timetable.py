@@ -8,9 +8,9 @@ from __future__ import annotations
 import json
 from math import inf
 
-from hetertrain.core.pacing.turns import STUCK_SECONDS
-from hetertrain.storage.store import Store
-from hetertrain_cloud.options import DEADLINE_DAYS
+from hetertrain_cloud.schemas.options.job_options import DEADLINE_DAYS
+from hetertrain_core.aggregation.pacing.turns import STUCK_SECONDS
+from hetertrain_core.storage.store import Store
 
 DAY_SECONDS = 86_400.0
 PATIENCE_SECONDS_MAX = DAY_SECONDS / 2

@@ -2,25 +2,21 @@
 
 from hetertrain_cloud.console.screens import (
     alerts,
-    audit,
-    claims,
     compare,
+    enrolment_tokens,
     gateways,
     job,
     job_form,
     jobs,
-    me,
     node,
     nodes,
     overview,
-    questions,
+    queries,
     refusals,
     releases,
-    settings,
-    tokens,
-    users,
     versions,
 )
+from hetertrain_cloud.console.screens.admin import audit, me, settings, tokens, users
 from hetertrain_cloud.console.view import Screen
 
 ALL: list[Screen] = [
@@ -39,9 +35,9 @@ ALL: list[Screen] = [
     nodes.SCREEN,
     node.SCREEN,
     gateways.SCREEN,
-    claims.SCREEN,
-    questions.SCREEN,
-    questions.ONE,
+    enrolment_tokens.SCREEN,
+    queries.SCREEN,
+    queries.ONE,
     audit.SCREEN,
     settings.SCREEN,
     users.SCREEN,

@@ -11,19 +11,28 @@ from typing import Any
 
 import segno
 
-from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.errors import SettingsError
-from hetertrain.identity.fleet_key import FINGERPRINT_SOURCE, read_fingerprint
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.request import Request
-from hetertrain_cloud.console import forms, words
+from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ProblemAnswer
-from hetertrain_cloud.console.elements import Copy, Region, button, callout, switch, tag, with_code
-from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.join_commands import Joining
 from hetertrain_cloud.console.view import View
-from hetertrain_cloud.schemas.claims import ClaimShown
+from hetertrain_cloud.console.widgets import forms
+from hetertrain_cloud.console.widgets.elements import (
+    Copy,
+    Region,
+    button,
+    callout,
+    switch,
+    tag,
+    with_code,
+)
+from hetertrain_cloud.console.widgets.forms import Dialog, Field
+from hetertrain_cloud.schemas.enrolment_tokens import ClaimShown
 from hetertrain_cloud.schemas.jobs import JobPage
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.identity.fleet_key import FINGERPRINT_SOURCE, read_fingerprint
+from hetertrain_core.protocol.messages import GATEWAY_ROLE
 
 JOIN_SECONDS = 2.0
 JOBS_MAX = 200

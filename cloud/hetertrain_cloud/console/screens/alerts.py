@@ -7,18 +7,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from hetertrain_cloud.client import routes
-from hetertrain_cloud.console import evaluations, words
-from hetertrain_cloud.console.alert_box import Details, alert_box
+from hetertrain_cloud.console import words
+from hetertrain_cloud.console.cards import evaluations
+from hetertrain_cloud.console.cards.alert_box import Details, alert_box
 from hetertrain_cloud.console.client import ApiClient
-from hetertrain_cloud.console.elements import (
-    Region,
-    Tone,
-    card,
-    empty,
-    tag,
-)
 from hetertrain_cloud.console.screens.remedies import Changed, remedy_of, visible_place
 from hetertrain_cloud.console.view import Screen, View
+from hetertrain_cloud.console.widgets.elements import Region, Tone, card, empty, tag
 from hetertrain_cloud.control.alerts.catalogue import advice_for, raised
 from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.schemas.system import Alerts, AlertShown

@@ -6,23 +6,11 @@ from collections.abc import Iterable, Mapping
 from itertools import groupby
 from operator import itemgetter
 
-from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
-from hetertrain_cloud.console import evaluations, words
-from hetertrain_cloud.console.charts import (
-    COLOURS,
-    OFF_SCALE,
-    UNMEASURED,
-    WHOLE,
-    Chart,
-    by_metric,
-    lines,
-)
+from hetertrain_cloud.console import words
+from hetertrain_cloud.console.cards import evaluations
+from hetertrain_cloud.console.cards.parameters_card import ParametersCard
 from hetertrain_cloud.console.client import ProblemAnswer
-from hetertrain_cloud.console.elements import Region, card, empty, icon, link, tag
-from hetertrain_cloud.console.forms import Field, unlisted
-from hetertrain_cloud.console.list_screen import Column, Columns, Table
-from hetertrain_cloud.console.parameters_card import ParametersCard
 from hetertrain_cloud.console.screens.job import (
     ALL_VALUES,
     CURVE_POINTS,
@@ -31,11 +19,24 @@ from hetertrain_cloud.console.screens.job import (
     scale_field,
 )
 from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
+from hetertrain_cloud.console.widgets.charts import (
+    COLOURS,
+    OFF_SCALE,
+    UNMEASURED,
+    WHOLE,
+    Chart,
+    by_metric,
+    lines,
+)
+from hetertrain_cloud.console.widgets.elements import Region, card, empty, icon, link, tag
+from hetertrain_cloud.console.widgets.forms import Field, unlisted
+from hetertrain_cloud.console.widgets.list_screen import Column, Columns, Table
 from hetertrain_cloud.schemas.evaluations import HeadlineShown
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from hetertrain_cloud.text import figure_text
 from hetertrain_cloud.text.description import State
 from hetertrain_cloud.text.job_text import has_poor_coverage
+from hetertrain_core.base.url_paths import url_path
 
 JOBS = 200
 JOBS_MAX = len(COLOURS)

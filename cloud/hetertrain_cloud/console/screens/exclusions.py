@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.request import Route
-from hetertrain_cloud.console.elements import Region, button, card, link, tag
-from hetertrain_cloud.console.forms import Field
 from hetertrain_cloud.console.view import View, to
+from hetertrain_cloud.console.widgets.elements import Region, button, card, link, tag
+from hetertrain_cloud.console.widgets.forms import Field
 from hetertrain_cloud.schemas.jobs import ExcludedShown, JobShown
+from hetertrain_core.base.url_paths import url_path
 
 
 class ExcludedVehicles:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import words
-from hetertrain_cloud.console.elements import card, link, tag
-from hetertrain_cloud.console.list_screen import Column, Columns, List
-from hetertrain_cloud.console.screens import cells
+from hetertrain_cloud.console.screens import shards
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.view import Screen, View, to
+from hetertrain_cloud.console.widgets.elements import card, link, tag
+from hetertrain_cloud.console.widgets.list_screen import Column, Columns, List
 from hetertrain_cloud.schemas.fleet import GatewayShown
 from hetertrain_cloud.text import node_text
 from hetertrain_cloud.text.description import counts
@@ -60,7 +60,7 @@ async def build(view: View) -> None:
         if view.may("claims:write"):
             link("Add a gateway", ADD, "button button-primary")
     has_cells = bool((await view.api.send(routes.list_cells(limit=1))).items)
-    cell_list = cells.cell_list(view) if has_cells else None
+    cell_list = shards.cell_list(view) if has_cells else None
     with card("Gateways" if has_cells else "", "card-flush"):
         read = view.api.reader(routes.list_gateways())
         nothing = view.offer("claims:write", *NOTHING)

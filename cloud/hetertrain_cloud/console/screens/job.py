@@ -9,29 +9,11 @@ from typing import Any
 
 from nicegui import ui
 
-from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import as_sent
-from hetertrain_cloud.console import evaluations, quality, words
-from hetertrain_cloud.console.charts import (
-    ACROSS,
-    TIME,
-    Chart,
-    bars,
-    by_metric,
-)
-from hetertrain_cloud.console.elements import (
-    Region,
-    card,
-    empty,
-    facts,
-    link,
-    state_pill,
-    stats,
-    tag,
-)
-from hetertrain_cloud.console.forms import Field
-from hetertrain_cloud.console.list_screen import Column, Columns, Table, buttons
+from hetertrain_cloud.console import words
+from hetertrain_cloud.console.cards import evaluations, quality
+from hetertrain_cloud.console.cards.spread_card import SpreadCard
 from hetertrain_cloud.console.screens.alerts import Findings, job_findings, show_findings
 from hetertrain_cloud.console.screens.exclusions import ExcludedVehicles
 from hetertrain_cloud.console.screens.jobs import (
@@ -47,14 +29,27 @@ from hetertrain_cloud.console.screens.jobs import (
 from hetertrain_cloud.console.screens.nodes import work_shares
 from hetertrain_cloud.console.screens.releases import JobLinks
 from hetertrain_cloud.console.screens.versions import LabelResults, show_rollback
-from hetertrain_cloud.console.specification import form_of, without_defaults, written
-from hetertrain_cloud.console.spread_card import SpreadCard
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
+from hetertrain_cloud.console.widgets.charts import ACROSS, TIME, Chart, bars, by_metric
+from hetertrain_cloud.console.widgets.elements import (
+    Region,
+    card,
+    empty,
+    facts,
+    link,
+    state_pill,
+    stats,
+    tag,
+)
+from hetertrain_cloud.console.widgets.forms import Field
+from hetertrain_cloud.console.widgets.list_screen import Column, Columns, Table, buttons
+from hetertrain_cloud.console.widgets.specification import form_of, without_defaults, written
 from hetertrain_cloud.schemas.evaluations import EvaluationShown
 from hetertrain_cloud.schemas.jobs import JobShown, PartShown
 from hetertrain_cloud.text import figure_text, job_text
 from hetertrain_cloud.text.recording_text import recording_rows, span_facts
 from hetertrain_cloud.text.split_text import split_rows
+from hetertrain_core.base.url_paths import url_path
 
 CURVE_POINTS = 500
 CURVE_SECONDS = 6.0

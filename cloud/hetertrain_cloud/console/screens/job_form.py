@@ -7,12 +7,13 @@ from typing import Any
 
 from nicegui.element import Element
 
-from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ProblemAnswer
-from hetertrain_cloud.console.elements import (
+from hetertrain_cloud.console.screens.jobs import is_training
+from hetertrain_cloud.console.view import Screen, View, crumbs, to
+from hetertrain_cloud.console.widgets.elements import (
     button,
     callout,
     card,
@@ -22,9 +23,8 @@ from hetertrain_cloud.console.elements import (
     tag,
     with_code,
 )
-from hetertrain_cloud.console.forms import Dialog, Field, focus_faulty, unlisted
-from hetertrain_cloud.console.screens.jobs import is_training
-from hetertrain_cloud.console.specification import (
+from hetertrain_cloud.console.widgets.forms import Dialog, Field, focus_faulty, unlisted
+from hetertrain_cloud.console.widgets.specification import (
     BASICS,
     SECTIONS,
     Form,
@@ -43,10 +43,10 @@ from hetertrain_cloud.console.specification import (
     without_defaults,
     write_toml,
 )
-from hetertrain_cloud.console.view import Screen, View, crumbs, to
-from hetertrain_cloud.option_kinds import Applies, Section
 from hetertrain_cloud.schemas.jobs import JobShown
+from hetertrain_cloud.schemas.options.option_kinds import Applies, Section
 from hetertrain_cloud.text import job_text
+from hetertrain_core.base.url_paths import url_path
 
 KINDS = {
     "choice": "select",

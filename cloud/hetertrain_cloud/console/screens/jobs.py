@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
-from hetertrain_cloud.console import evaluations, words
-from hetertrain_cloud.console.elements import Stat, callout, card, link, tag
-from hetertrain_cloud.console.list_screen import Action, Column, Columns, List
+from hetertrain_cloud.console import words
+from hetertrain_cloud.console.cards import evaluations
 from hetertrain_cloud.console.view import Screen, View, link_cell, tabs, to
+from hetertrain_cloud.console.widgets.elements import Stat, callout, card, link, tag
+from hetertrain_cloud.console.widgets.list_screen import Action, Column, Columns, List
 from hetertrain_cloud.schemas.jobs import JobLive, JobShown
 from hetertrain_cloud.text import figure_text, job_text, release_text
+from hetertrain_core.base.url_paths import url_path
 
 AT_WORK = ("updates", "flush")
 """What a job waits for while it merges, by the API's codes."""

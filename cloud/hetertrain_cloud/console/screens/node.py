@@ -6,17 +6,16 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.text import epsilon_text
-from hetertrain.url_paths import url_path
-from hetertrain.wire.inventory import Machine
-from hetertrain.wire.topics import NO_JOB
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import time_as_sent
 from hetertrain_cloud.client.request import Route
-from hetertrain_cloud.console import forms, words
+from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ProblemAnswer
-from hetertrain_cloud.console.elements import (
+from hetertrain_cloud.console.screens.node_work import NodeWork
+from hetertrain_cloud.console.screens.nodes import cell_cell, last_seen
+from hetertrain_cloud.console.view import Screen, View, crumbs, to
+from hetertrain_cloud.console.widgets import forms
+from hetertrain_cloud.console.widgets.elements import (
     Region,
     Tone,
     button,
@@ -32,11 +31,8 @@ from hetertrain_cloud.console.elements import (
     tag,
     with_code,
 )
-from hetertrain_cloud.console.forms import Dialog, Field
-from hetertrain_cloud.console.list_screen import Action, Column, Columns, List, buttons
-from hetertrain_cloud.console.screens.node_work import NodeWork
-from hetertrain_cloud.console.screens.nodes import cell_cell, last_seen
-from hetertrain_cloud.console.view import Screen, View, crumbs, to
+from hetertrain_cloud.console.widgets.forms import Dialog, Field
+from hetertrain_cloud.console.widgets.list_screen import Action, Column, Columns, List, buttons
 from hetertrain_cloud.schemas.jobs import RefusalPage
 from hetertrain_cloud.schemas.nodes import (
     Check,
@@ -51,6 +47,11 @@ from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.text import figure_text, node_text
 from hetertrain_cloud.text.description import State
 from hetertrain_cloud.text.release_text import VEHICLE_TONES
+from hetertrain_core.base.text import epsilon_text
+from hetertrain_core.base.url_paths import url_path
+from hetertrain_core.protocol.exchanges.inventory import Machine
+from hetertrain_core.protocol.messages import GATEWAY_ROLE
+from hetertrain_core.protocol.topics import NO_JOB
 
 HISTORY_SECONDS = 6.0
 WORK_SECONDS = 15.0

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hetertrain.core.rules.recording import Status
-from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
-from hetertrain_cloud.console import charts, words
-from hetertrain_cloud.console.elements import (
+from hetertrain_cloud.console import words
+from hetertrain_cloud.console.view import View, to
+from hetertrain_cloud.console.widgets import charts
+from hetertrain_cloud.console.widgets.elements import (
     Region,
     Stat,
     Tone,
@@ -20,8 +20,9 @@ from hetertrain_cloud.console.elements import (
     stats,
     tag,
 )
-from hetertrain_cloud.console.view import View, to
 from hetertrain_cloud.schemas.nodes import NodeContribution, NodeRecording
+from hetertrain_core.base.url_paths import url_path
+from hetertrain_core.protocol.rules.recording import Status
 
 TONES: dict[str, Tone] = {
     Status.ENOUGH: "good",

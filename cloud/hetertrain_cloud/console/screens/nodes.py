@@ -10,22 +10,32 @@ from typing import Any
 
 from nicegui.events import GenericEventArguments
 
-from hetertrain.ota.standing import Standing
-from hetertrain.text import first_of
-from hetertrain.url_paths import url_path
-from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.client import routes
-from hetertrain_cloud.console import forms, words
-from hetertrain_cloud.console.bulk import ChosenNodes
-from hetertrain_cloud.console.charts import NodeMap
-from hetertrain_cloud.console.elements import Region, button, card, empty, icon, link, shares, tag
-from hetertrain_cloud.console.forms import Dialog, Field
-from hetertrain_cloud.console.list_screen import Column, Columns, Filter, List, Options
+from hetertrain_cloud.console import words
 from hetertrain_cloud.console.view import Screen, View, link_cell, to
+from hetertrain_cloud.console.widgets import forms
+from hetertrain_cloud.console.widgets.bulk import ChosenNodes
+from hetertrain_cloud.console.widgets.charts import NodeMap
+from hetertrain_cloud.console.widgets.elements import (
+    Region,
+    button,
+    card,
+    empty,
+    icon,
+    link,
+    shares,
+    tag,
+)
+from hetertrain_cloud.console.widgets.forms import Dialog, Field
+from hetertrain_cloud.console.widgets.list_screen import Column, Columns, Filter, List, Options
 from hetertrain_cloud.schemas.fleet import Fleet, Position
 from hetertrain_cloud.schemas.jobs import JobPage
 from hetertrain_cloud.schemas.nodes import NodeShown
 from hetertrain_cloud.text import node_text
+from hetertrain_core.base.text import first_of
+from hetertrain_core.base.url_paths import url_path
+from hetertrain_core.protocol.topics import CLOUD_CELL
+from hetertrain_core.releases.standing import Standing
 
 JOBS = 200
 COUNT_SECONDS = 5.0

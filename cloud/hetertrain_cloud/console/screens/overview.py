@@ -5,27 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import partial
 
-from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
-from hetertrain_cloud.console import evaluations, quality, words
-from hetertrain_cloud.console.charts import (
-    TIME,
-    Plot,
-    by_metric,
-    online_over,
-)
-from hetertrain_cloud.console.elements import (
-    Region,
-    card,
-    empty,
-    icon,
-    link,
-    state_pill,
-    stats,
-    tag,
-)
-from hetertrain_cloud.console.models_card import ModelsCard
+from hetertrain_cloud.console import words
+from hetertrain_cloud.console.cards import evaluations, quality
+from hetertrain_cloud.console.cards.models_card import ModelsCard
 from hetertrain_cloud.console.screens.alerts import (
     Findings,
     alert_item,
@@ -43,10 +26,23 @@ from hetertrain_cloud.console.screens.nodes import work_shares
 from hetertrain_cloud.console.screens.releases import JobLinks
 from hetertrain_cloud.console.screens.remedies import Changed
 from hetertrain_cloud.console.view import Screen, View, to
+from hetertrain_cloud.console.widgets.charts import TIME, Plot, by_metric, online_over
+from hetertrain_cloud.console.widgets.elements import (
+    Region,
+    card,
+    empty,
+    icon,
+    link,
+    state_pill,
+    stats,
+    tag,
+)
 from hetertrain_cloud.schemas.fleet import Fleet
 from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.schemas.system import AlertShown
 from hetertrain_cloud.text import figure_text, job_text
+from hetertrain_core.base.url_paths import url_path
+from hetertrain_core.protocol.messages import GATEWAY_ROLE
 
 JOBS = 20
 """More are on the screen of jobs."""

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import words
-from hetertrain_cloud.console.elements import Region, card, link, tag, with_code
-from hetertrain_cloud.console.list_screen import Column, Columns, Filter, List
 from hetertrain_cloud.console.screens.jobs import job_tabs
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
+from hetertrain_cloud.console.widgets.elements import Region, card, link, tag, with_code
+from hetertrain_cloud.console.widgets.list_screen import Column, Columns, Filter, List
 from hetertrain_cloud.schemas.jobs import ReasonShown, RefusalPage, RefusalShown
 from hetertrain_cloud.schemas.pages import Page
+from hetertrain_core.base.url_paths import url_path
 
 SECONDS = 5.0
 OUTCOMES = {

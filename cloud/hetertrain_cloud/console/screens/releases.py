@@ -8,15 +8,19 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 
-from hetertrain.ota.lifecycle import ENDED, OFFERED, Phase
-from hetertrain.ota.release import DISAGREEMENT
-from hetertrain.ota.standing import Standing
-from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import parse
-from hetertrain_cloud.console import evaluations, field_card, forms, words
-from hetertrain_cloud.console.alert_box import Details, Remedy, alert_box
-from hetertrain_cloud.console.elements import (
+from hetertrain_cloud.console import words
+from hetertrain_cloud.console.cards import evaluations, production_card
+from hetertrain_cloud.console.cards.alert_box import Details, Remedy, alert_box
+from hetertrain_cloud.console.cards.group_table import show_groups
+from hetertrain_cloud.console.cards.rollout_card import RolloutCard
+from hetertrain_cloud.console.cards.shadow_card import show_comparisons
+from hetertrain_cloud.console.screens.nodes import node_cell
+from hetertrain_cloud.console.screens.versions import privacy_facts, share_cell
+from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
+from hetertrain_cloud.console.widgets import forms
+from hetertrain_cloud.console.widgets.elements import (
     Menu,
     Region,
     button,
@@ -28,15 +32,10 @@ from hetertrain_cloud.console.elements import (
     state_pill,
     tag,
 )
-from hetertrain_cloud.console.forms import Dialog, Field
-from hetertrain_cloud.console.group_table import show_groups
-from hetertrain_cloud.console.list_screen import Column, Columns, List, Table
-from hetertrain_cloud.console.rollout_card import RolloutCard
-from hetertrain_cloud.console.screens.nodes import node_cell
-from hetertrain_cloud.console.screens.versions import privacy_facts, share_cell
-from hetertrain_cloud.console.shadow_card import show_comparisons
-from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
+from hetertrain_cloud.console.widgets.forms import Dialog, Field
+from hetertrain_cloud.console.widgets.list_screen import Column, Columns, List, Table
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, first_sentence
+from hetertrain_cloud.decisions.lifecycle import ENDED, OFFERED, Phase
 from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.schemas.releases import (
     Origin,
@@ -45,9 +44,12 @@ from hetertrain_cloud.schemas.releases import (
     VehicleShown,
 )
 from hetertrain_cloud.schemas.versions import Group
-from hetertrain_cloud.text import field_text, figure_text, release_text
+from hetertrain_cloud.text import figure_text, production_text, release_text
 from hetertrain_cloud.text.description import by_heading
 from hetertrain_cloud.text.job_text import coverage_text
+from hetertrain_core.base.url_paths import url_path
+from hetertrain_core.releases.release import DISAGREEMENT
+from hetertrain_core.releases.standing import Standing
 
 SECONDS = 5.0
 
@@ -61,16 +63,16 @@ def show_state(release: ReleaseShown) -> None:
 
 def recent_text(vehicle: VehicleShown) -> str:
     """Write a vehicle's recent value; empty if it has reported none."""
-    return field_text.value_text(vehicle.recent.value) if vehicle.recent else ""
+    return production_text.value_text(vehicle.recent.value) if vehicle.recent else ""
 
 
 def production_cell(release: ReleaseShown) -> dict[str, str] | None:
     """Return a release's production error, or else its last one, and which vehicles it is of."""
     field = release.field
     if field.vehicles:
-        return field_card.cell(field)
+        return production_card.cell(field)
     if last := release.last_field:
-        text = f"{field.metric} {field_text.value_text(last.value)}".strip()
+        text = f"{field.metric} {production_text.value_text(last.value)}".strip()
         return {"text": text, "note": f"last figure, of {words.many(last.vehicles, 'vehicle')}"}
     if field.state == "ended":
         return {"text": "no longer monitored"} if release.vehicles else None
@@ -91,7 +93,7 @@ def offer_cell(release: ReleaseShown) -> dict[str, str] | None:
     if release.state == Phase.COMPLETE:  # Its count is that of its last stage's end.
         return {"text": "all target vehicles"}
     share = release_text.stage_share(release.shares[release.stage])
-    note = ": ".join(filter(None, (field_card.stage_text(release), share)))
+    note = ": ".join(filter(None, (production_card.stage_text(release), share)))
     return {"text": words.many(release.num_vehicles, "vehicle"), "note": note}
 
 
@@ -175,9 +177,9 @@ class JobLinks:
                 to(url_path("releases", each.name)),
             )
             show_state(each)
-            if figure := field_text.brief(each.field):
-                text = f"{figure} in production ({field_card.basis(each.field)})"
-                pill(text, field_card.tone(each.field))
+            if figure := production_text.brief(each.field):
+                text = f"{figure} in production ({production_card.basis(each.field)})"
+                pill(text, production_card.tone(each.field))
 
 
 async def build(view: View) -> None:
@@ -296,16 +298,20 @@ def show_field_news(view: View, release: ReleaseStory) -> None:
     """Say if a release has degraded, has outliers, or stays although vehicles have failed it."""
     field = release.field
     terms = release.job, release.labels, release.eligible_labels
-    replace = f"Then release a better version: `{field_text.successor_command(*terms)}`."
+    replace = f"Then release a better version: `{production_text.successor_command(*terms)}`."
     if field.state == "decayed":
         text = "The release has degraded: it breaks its rule in production. Vehicles keep it."
-        advice = f"Let its job train on the new data. {replace} {field_text.IF_RETRAINING_FAILS}"
+        advice = (
+            f"Let its job train on the new data. {replace} {production_text.IF_RETRAINING_FAILS}"
+        )
         _alert(view, "Release degraded", text, advice)
-    elif text := field_text.shortfall(field):
+    elif text := production_text.shortfall(field):
         advice = CATALOGUE["release_underperforms"].advice.replace("NAME", release.name)
         _alert(view, "Release underperforms", f"In production, {text}.", advice)
     if field.outliers:
-        text = f"Recent {field.metric} is far from the fleet's on {field_text.outliers(field)}."
+        text = (
+            f"Recent {field.metric} is far from the fleet's on {production_text.outliers(field)}."
+        )
         node = next(iter(field.outliers))
         check = Remedy(f"Check {node}", to(url_path("nodes", node)))
         _alert(view, "Release outlier", text, CATALOGUE["release_outlier"].advice, check)
@@ -402,9 +408,9 @@ async def build_one(view: View) -> None:
     news = Region[ReleaseStory](partial(show_news, view), "stack")
     rollout = RolloutCard()
     if release.state == Phase.COMPLETE:  # What is live comes first.
-        field, compared = field_card.FieldCard(view), Region(show_comparisons, "stack")
+        field, compared = production_card.FieldCard(view), Region(show_comparisons, "stack")
     else:
-        compared, field = Region(show_comparisons, "stack"), field_card.FieldCard(view)
+        compared, field = Region(show_comparisons, "stack"), production_card.FieldCard(view)
     warnings = Region(show_warnings, "stack")
     with card("Vehicles", "card-flush"):
         vehicles = List(

@@ -8,16 +8,16 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import words
-from hetertrain_cloud.console.alert_box import Remedy
+from hetertrain_cloud.console.cards.alert_box import Remedy
 from hetertrain_cloud.console.screens.jobs import order_job
 from hetertrain_cloud.console.screens.releases import take_back
 from hetertrain_cloud.console.screens.versions import VersionActions
 from hetertrain_cloud.console.view import View, to
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE
 from hetertrain_cloud.schemas.system import AlertShown
+from hetertrain_core.base.url_paths import url_path
 
 Changed = Callable[[], Awaitable[None]]
 PAGES = {

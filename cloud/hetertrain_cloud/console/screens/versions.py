@@ -6,12 +6,17 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from hetertrain.url_paths import url_path
 from hetertrain_cloud.client import routes
-from hetertrain_cloud.console import evaluations, words
-from hetertrain_cloud.console.charts import Plot, bars
+from hetertrain_cloud.console import words
+from hetertrain_cloud.console.cards import evaluations
+from hetertrain_cloud.console.cards.group_table import metric_columns, show_groups
 from hetertrain_cloud.console.client import ProblemAnswer
-from hetertrain_cloud.console.elements import (
+from hetertrain_cloud.console.screens.jobs import job_tabs, rollback_of
+from hetertrain_cloud.console.screens.nodes import node_cell
+from hetertrain_cloud.console.screens.queries import new_evaluation
+from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
+from hetertrain_cloud.console.widgets.charts import Plot, bars
+from hetertrain_cloud.console.widgets.elements import (
     Region,
     callout,
     card,
@@ -24,8 +29,7 @@ from hetertrain_cloud.console.elements import (
     switch,
     tag,
 )
-from hetertrain_cloud.console.group_table import metric_columns, show_groups
-from hetertrain_cloud.console.list_screen import (
+from hetertrain_cloud.console.widgets.list_screen import (
     ROWS,
     Action,
     Column,
@@ -33,10 +37,6 @@ from hetertrain_cloud.console.list_screen import (
     List,
     buttons,
 )
-from hetertrain_cloud.console.screens.jobs import job_tabs, rollback_of
-from hetertrain_cloud.console.screens.nodes import node_cell
-from hetertrain_cloud.console.screens.questions import new_evaluation
-from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
 from hetertrain_cloud.schemas.evaluations import EvaluationShown, HeadlineShown
 from hetertrain_cloud.schemas.jobs import PrivacyShown
 from hetertrain_cloud.schemas.pages import CountedPage, Page
@@ -49,6 +49,7 @@ from hetertrain_cloud.schemas.versions import (
 )
 from hetertrain_cloud.text import figure_text, job_text
 from hetertrain_cloud.text.job_text import coverage_text
+from hetertrain_core.base.url_paths import url_path
 
 SECONDS = 5.0
 KEPT, ALL = "Kept", "All versions"

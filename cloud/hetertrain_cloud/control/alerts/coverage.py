@@ -6,13 +6,17 @@ from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from hetertrain.text import many
 from hetertrain_cloud.control.alerts.catalogue import Alert, advice_for, raised
 from hetertrain_cloud.control.coverage.result import coverage_of
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.nodes.job_news import Part
-from hetertrain_cloud.control.ota.released_versions import in_use_of, releases_of, replacement_of
+from hetertrain_cloud.control.releases.released_versions import (
+    in_use_of,
+    releases_of,
+    replacement_of,
+)
 from hetertrain_cloud.control.stores import Stores
+from hetertrain_core.base.text import many
 
 ENDED = timedelta(days=7)
 """The alerts of a job without a release in use last this long after its end."""

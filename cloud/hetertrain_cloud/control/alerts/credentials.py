@@ -8,12 +8,12 @@ from datetime import datetime, timedelta
 from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain_cloud.control.alerts.catalogue import Alert, raised
 from hetertrain_cloud.control.db.problems import some_names, time_text
 from hetertrain_cloud.control.db.tables import Claim, Token, User
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.system import Severity
+from hetertrain_core.protocol.messages import GATEWAY_ROLE
 
 SERVER_EXPIRY = timedelta(days=14)
 """Our own certificates are renewed with 30 days left."""

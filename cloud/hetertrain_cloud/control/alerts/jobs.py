@@ -9,10 +9,6 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from statistics import median
 
-from hetertrain.core.aggregation.newest_work import STATE_COPIED
-from hetertrain.core.recipe import RECIPE
-from hetertrain.errors import StoreError
-from hetertrain.text import many
 from hetertrain_cloud.control import depots
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, raised
 from hetertrain_cloud.control.alerts.coverage import check as check_coverage
@@ -22,18 +18,22 @@ from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.findings.divergence import diverging
 from hetertrain_cloud.control.findings.drift import standings_of
 from hetertrain_cloud.control.findings.outliers import outliers
+from hetertrain_cloud.control.jobs.headline import direction_remedy, why_no_best
+from hetertrain_cloud.control.jobs.job_state import job_state
 from hetertrain_cloud.control.nodes.fleet import Census
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.questions.job_results import JobResults
-from hetertrain_cloud.control.training.headline import direction_remedy, why_no_best
-from hetertrain_cloud.control.training.job_state import job_state
+from hetertrain_cloud.control.queries.job_results import JobResults
 from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_cloud.schemas.system import Severity
-from hetertrain_cloud.store.batch_norm_record import FIT_NOTE, read_fit
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_cloud.store.mismatch_record import MISMATCH_NOTE, Mismatch
+from hetertrain_cloud.store.records.batch_norm_record import FIT_NOTE, read_fit
+from hetertrain_cloud.store.records.mismatch_record import MISMATCH_NOTE, Mismatch
 from hetertrain_cloud.text.refusal_help import explanation
+from hetertrain_core.aggregation.newest_work import STATE_COPIED
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.text import many
+from hetertrain_core.learning.recipe import RECIPE
 
 COPIED = timedelta(days=7)
 REFUSALS_MAX = 1000

@@ -8,12 +8,7 @@ from datetime import datetime, timedelta
 from sqlalchemy import ColumnElement, func, select
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.core.reasons import Code
-from hetertrain.core.recipe import RECIPE
-from hetertrain.core.software import OLDEST_SUPPORTED, OUTDATED
-from hetertrain.text import many
-from hetertrain_cloud.control import cells
+from hetertrain_cloud.control import shards as cells
 from hetertrain_cloud.control.alerts.catalogue import Alert, raised
 from hetertrain_cloud.control.db.problems import some_names
 from hetertrain_cloud.control.db.tables import Cell, Node
@@ -23,6 +18,11 @@ from hetertrain_cloud.control.nodes.fleet import Counts, NodeFilter
 from hetertrain_cloud.control.nodes.node_reasons import reasons_of
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.fleet import EXPIRING
+from hetertrain_core.base.reasons import Code
+from hetertrain_core.base.text import many
+from hetertrain_core.learning.recipe import RECIPE
+from hetertrain_core.protocol.messages import GATEWAY_ROLE
+from hetertrain_core.protocol.software import OLDEST_SUPPORTED, OUTDATED
 
 UNSEEN, GATEWAY_UNSEEN = timedelta(seconds=RECIPE.schedule.fleet_seconds), timedelta(hours=24)
 RESTART = timedelta(minutes=1)

@@ -10,17 +10,17 @@ from datetime import datetime, timedelta
 from sqlalchemy import or_, select
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.messages import NodeState
-from hetertrain.ota.lifecycle import OFFERED, Phase
-from hetertrain.ota.phrases import reworded
-from hetertrain.ota.record import FAULTS
-from hetertrain.ota.standing import ReasonCode, Standing
-from hetertrain.text import many
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, first_sentence, raised
 from hetertrain_cloud.control.db.tables import Job, Node, Release, ReleaseVerdict
-from hetertrain_cloud.control.ota import field, releases, verdicts
-from hetertrain_cloud.control.ota.fallback import Heard, aftermath, heard_from, stranded
-from hetertrain_cloud.text import field_text
+from hetertrain_cloud.control.releases import production_error, releases, verdicts
+from hetertrain_cloud.control.releases.fallback import Heard, aftermath, heard_from, stranded
+from hetertrain_cloud.decisions.lifecycle import OFFERED, Phase
+from hetertrain_cloud.text import production_text
+from hetertrain_core.base.text import many
+from hetertrain_core.protocol.messages import NodeState
+from hetertrain_core.releases.phrases import reworded
+from hetertrain_core.releases.record import FAULTS
+from hetertrain_core.releases.standing import ReasonCode, Standing
 
 TAKEN_BACK, UNSIGNED = timedelta(hours=24), timedelta(minutes=10)
 Found = tuple[str, str, str]
@@ -44,23 +44,24 @@ def _retraining(transaction: Transaction, name: str) -> str:
 
 
 def _in_the_field(transaction: Transaction, heard: Heard) -> Iterator[Alert]:
-    for name, job, status in field.watched(transaction):
+    for name, job, status in production_error.watched(transaction):
         row = transaction.get_one(Release, name)
         if status.decayed_at is not None:
-            what = field_text.figure(status) if status.vehicles else "it has no recent reports"
+            what = production_text.figure(status) if status.vehicles else "it has no recent reports"
             eligible = releases.eligible_labels(transaction, job)
-            command = field_text.successor_command(job, row.labels, eligible)
+            command = production_text.successor_command(job, row.labels, eligible)
             advice = f"Vehicles keep it. {_retraining(transaction, job)}, then run `{command}`"
-            advice += f". {field_text.IF_RETRAINING_FAILS}"
+            advice += f". {production_text.IF_RETRAINING_FAILS}"
             text = f"{name} has degraded: {what}."
             yield raised("release_decayed", text, name=name, since=status.decayed_at, advice=advice)
         elif status.shortfall is not None:
-            text = f"{name} underperforms in production: {field_text.shortfall(status)}."
+            text = f"{name} underperforms in production: {production_text.shortfall(status)}."
             advice = CATALOGUE["release_underperforms"].advice.replace("NAME", name)
             yield raised("release_underperforms", text, name=name, advice=advice)
         if status.outliers:
-            usual = f"the fleet's {field_text.value_text(status.value)}"
-            text = f"{name}: {status.metric} is far from {usual} on {field_text.outliers(status)}."
+            usual = f"the fleet's {production_text.value_text(status.value)}"
+            vehicles = production_text.outliers(status)
+            text = f"{name}: {status.metric} is far from {usual} on {vehicles}."
             alert = raised("release_outlier", text, name=name)
             yield replace(alert, node=next(iter(status.outliers)))
         texts = [status.kept] * bool(status.kept)

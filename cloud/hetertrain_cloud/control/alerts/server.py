@@ -11,10 +11,10 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.alerts.catalogue import Alert, raised
+from hetertrain_cloud.control.bucket.placement import SILENT
 from hetertrain_cloud.control.db.shared_tables import Supervisor
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.shared.placement import SILENT
 from hetertrain_cloud.schemas.system import Severity
 
 DISK_WARNING, DISK_CRITICAL = 0.10, 0.03

@@ -10,22 +10,20 @@ from starlette.exceptions import HTTPException
 from starlette.routing import Match, Route
 
 from hetertrain import __version__
-from hetertrain.storage.full_disk import is_disk_full
-from hetertrain.text import first_of
 from hetertrain_cloud.control.api import (
     brokers,
-    cells,
-    claims,
+    enrolment_tokens,
     exclusions,
-    field,
     files,
     fleet,
     jobs,
     node_work,
     nodes,
-    questions,
+    production_error,
+    queries,
     release_card,
     releases,
+    shards,
     sso,
     supervisors,
     system,
@@ -46,13 +44,15 @@ from hetertrain_cloud.control.db.readiness import DatabaseProbe
 from hetertrain_cloud.control.limiter import Limiter
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.fields import expected
+from hetertrain_core.base.text import first_of
+from hetertrain_core.storage.full_disk import is_disk_full
 
 PARTS = (
     users,
     sso,
-    claims,
+    enrolment_tokens,
     brokers,
-    cells,
+    shards,
     nodes,
     node_work,
     fleet,
@@ -63,8 +63,8 @@ PARTS = (
     versions,
     releases,
     release_card,
-    field,
-    questions,
+    production_error,
+    queries,
     system,
 )
 

@@ -10,6 +10,7 @@ from fastapi import APIRouter, Depends
 from pydantic import Field, StringConstraints
 from starlette.concurrency import run_in_threadpool
 
+from hetertrain_cloud.control.access.pki.api_hosts import api_hosts
 from hetertrain_cloud.control.api.convention import Plane
 from hetertrain_cloud.control.api.limits import limited
 from hetertrain_cloud.control.broker import renewal
@@ -19,7 +20,6 @@ from hetertrain_cloud.control.broker.renewal import (
     BrokerRenewal,
     BrokerRenewalRequest,
 )
-from hetertrain_cloud.control.pki.api_hosts import api_hosts
 from hetertrain_cloud.control.settings import split_hosts
 from hetertrain_cloud.control.upkeep.own_certificates import API
 from hetertrain_cloud.schemas.fields import Body, Name

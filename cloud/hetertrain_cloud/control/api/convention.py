@@ -18,17 +18,17 @@ from fastapi.security import APIKeyCookie, HTTPAuthorizationCredentials, HTTPBea
 from pydantic import BaseModel, Field
 from starlette.datastructures import Headers
 
-from hetertrain.core.messages import NAME_PATTERN
-from hetertrain_cloud.control.db.problems import ProblemError
-from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.sso.relying_party import RelyingParty
-from hetertrain_cloud.control.users import (
+from hetertrain_cloud.control.access.sso.relying_party import RelyingParty
+from hetertrain_cloud.control.access.users import (
     Principal,
     RightMissingError,
     by_session,
     by_token,
     csrf_token_of,
 )
+from hetertrain_cloud.control.db.problems import ProblemError
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_core.protocol.messages import NAME_PATTERN
 
 SESSION_COOKIE = "hetertrain_session"
 PAGE_MAX = 200

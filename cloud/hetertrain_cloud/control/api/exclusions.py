@@ -7,8 +7,8 @@ from pydantic import Field
 
 from hetertrain_cloud.control.api.convention import Caller, Plane
 from hetertrain_cloud.control.api.jobs import WRITE, JobName
+from hetertrain_cloud.control.jobs import exclusion
 from hetertrain_cloud.control.operations.job_view import job_shown
-from hetertrain_cloud.control.training import exclusion
 from hetertrain_cloud.schemas.fields import Body, Name
 from hetertrain_cloud.schemas.jobs import JobShown
 

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 from fastapi import APIRouter, Depends, Path, Query, Response
 from fastapi.responses import FileResponse
 
+from hetertrain_cloud.control.access.users import Principal
 from hetertrain_cloud.control.api.convention import (
     BINARY,
     Caller,
@@ -21,16 +22,15 @@ from hetertrain_cloud.control.api.convention import (
 )
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.jobs import job_code
+from hetertrain_cloud.control.jobs import jobs as rules
+from hetertrain_cloud.control.jobs.parameters import schema_of
+from hetertrain_cloud.control.jobs.refusals import refusal_page
 from hetertrain_cloud.control.operations import jobs as operations
 from hetertrain_cloud.control.operations.initial_model import Settled
 from hetertrain_cloud.control.operations.job_view import job_page, job_shown
 from hetertrain_cloud.control.operations.model_sources import Source, opened, right_for
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.training import job_code
-from hetertrain_cloud.control.training import jobs as rules
-from hetertrain_cloud.control.training.parameters import schema_of
-from hetertrain_cloud.control.training.refusals import refusal_page
-from hetertrain_cloud.control.users import Principal
 from hetertrain_cloud.schemas.fields import Name, like
 from hetertrain_cloud.schemas.job_specification import ModelInCloud
 from hetertrain_cloud.schemas.jobs import (

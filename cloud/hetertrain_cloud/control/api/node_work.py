@@ -6,7 +6,7 @@ from fastapi import APIRouter
 
 from hetertrain_cloud.control.api.convention import Plane, needs
 from hetertrain_cloud.control.api.nodes import NodeName
-from hetertrain_cloud.control.training import node_work
+from hetertrain_cloud.control.jobs import node_work
 from hetertrain_cloud.schemas.nodes import (
     NodeContribution,
     NodeRecording,

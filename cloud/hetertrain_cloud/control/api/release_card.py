@@ -9,16 +9,16 @@ from pathlib import Path
 from fastapi import APIRouter
 from fastapi.responses import FileResponse, StreamingResponse
 
-from hetertrain.core.frames import read_head
-from hetertrain.ota.messages import TaskPackage
-from hetertrain.ota.release import Manifest
 from hetertrain_cloud.control.api.convention import BINARY, Plane
 from hetertrain_cloud.control.api.files import Digest
 from hetertrain_cloud.control.api.releases import READ, WRITE, ReleaseName
 from hetertrain_cloud.control.db.problems import not_found
 from hetertrain_cloud.control.db.tables import Release
-from hetertrain_cloud.control.ota import release_view
+from hetertrain_cloud.control.releases import release_view
 from hetertrain_cloud.schemas.releases import Proof
+from hetertrain_core.protocol.frames import read_head
+from hetertrain_core.releases.messages import TaskPackage
+from hetertrain_core.releases.release import Manifest
 
 BLOCK_BYTES = 1 << 20
 router = APIRouter(prefix="/api/v1", tags=["releases"])

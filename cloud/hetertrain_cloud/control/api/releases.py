@@ -7,23 +7,16 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Path, Query, Request
 from pydantic import Base64Bytes, Field, field_validator
 
-from hetertrain.ota.lifecycle import Phase
-from hetertrain.ota.release import without_interface
+from hetertrain_cloud.control.access.pki import publisher_list
 from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.tables import Release
-from hetertrain_cloud.control.ota import (
-    creation,
-    in_use,
-    measurements,
-    release_view,
-    shadows,
-    signing,
-)
-from hetertrain_cloud.control.ota import releases as rules
-from hetertrain_cloud.control.ota.signing import NewPromotion, NewRetry, NewSignature
-from hetertrain_cloud.control.pki import publisher_list
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.releases import in_use, release_view, shadows
+from hetertrain_cloud.control.releases import releases as rules
+from hetertrain_cloud.control.releases.create import creation, measurements, signing
+from hetertrain_cloud.control.releases.create.signing import NewPromotion, NewRetry, NewSignature
+from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.schemas.fields import Body, LongLine, Name, like
 from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.schemas.releases import (
@@ -33,6 +26,7 @@ from hetertrain_cloud.schemas.releases import (
     ReleaseStory,
     VehicleShown,
 )
+from hetertrain_core.releases.release import without_interface
 
 router = APIRouter(prefix="/api/v1", tags=["releases"])
 READ, WRITE = [needs("releases:read")], [needs("releases:write")]

@@ -5,11 +5,11 @@ from __future__ import annotations
 from fastapi import APIRouter, Depends, Response
 from pydantic import Field
 
+from hetertrain_cloud.control.access.sso import accounts
 from hetertrain_cloud.control.api.convention import Plane, party_of
 from hetertrain_cloud.control.api.limits import limited
 from hetertrain_cloud.control.api.users import LOGINS_PER_MINUTE, show_session
 from hetertrain_cloud.control.db.room import Priority
-from hetertrain_cloud.control.sso import accounts
 from hetertrain_cloud.schemas.fields import Body, Line
 from hetertrain_cloud.schemas.users import SessionShown, SsoShown
 

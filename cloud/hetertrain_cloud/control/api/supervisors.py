@@ -7,9 +7,9 @@ from pydantic import Field
 
 from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane
 from hetertrain_cloud.control.api.jobs import READ, WRITE, JobName
+from hetertrain_cloud.control.bucket import placement
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.operations.job_view import job_shown
-from hetertrain_cloud.control.shared import placement
 from hetertrain_cloud.schemas.fields import Body, Name
 from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.schemas.pages import Page

@@ -8,7 +8,8 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Path, Query, Request, Response
 from pydantic import Field, StringConstraints
 
-from hetertrain_cloud.control import users
+from hetertrain_cloud.control.access import users
+from hetertrain_cloud.control.access.users import NewToken, Principal
 from hetertrain_cloud.control.api.convention import (
     SESSION_COOKIE,
     Caller,
@@ -27,7 +28,6 @@ from hetertrain_cloud.control.db.problems import ProblemError, check_revision
 from hetertrain_cloud.control.db.tables import Session, User
 from hetertrain_cloud.control.operations import logins
 from hetertrain_cloud.control.operations.logins import GUESS_SECONDS, GUESSES_MAX, guesses_at
-from hetertrain_cloud.control.users import NewToken, Principal
 from hetertrain_cloud.schemas.fields import Body, Name, Title, like
 from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.schemas.users import (

@@ -8,7 +8,6 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Path, Query
 from fastapi.responses import FileResponse
 
-from hetertrain.core.messages import MetricName
 from hetertrain_cloud.control.api.convention import (
     BINARY,
     Caller,
@@ -21,15 +20,15 @@ from hetertrain_cloud.control.api.convention import (
 from hetertrain_cloud.control.api.jobs import JobName
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.jobs import versions
+from hetertrain_cloud.control.jobs.groups import read_groups
+from hetertrain_cloud.control.jobs.headline import job_headline
+from hetertrain_cloud.control.jobs.spread import read_spread
 from hetertrain_cloud.control.operations import version_view
 from hetertrain_cloud.control.operations.job_view import job_shown
-from hetertrain_cloud.control.questions.evaluation_view import measurements
-from hetertrain_cloud.control.questions.job_results import JobResults
-from hetertrain_cloud.control.questions.named_versions import version_number
-from hetertrain_cloud.control.training import versions
-from hetertrain_cloud.control.training.groups import read_groups
-from hetertrain_cloud.control.training.headline import job_headline
-from hetertrain_cloud.control.training.spread import read_spread
+from hetertrain_cloud.control.queries.evaluation_view import measurements
+from hetertrain_cloud.control.queries.job_results import JobResults
+from hetertrain_cloud.control.queries.named_versions import version_number
 from hetertrain_cloud.schemas.fields import VERSION_WORDS, LabelKey, VersionName
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from hetertrain_cloud.schemas.pages import Page
@@ -42,6 +41,7 @@ from hetertrain_cloud.schemas.versions import (
     VersionWithContributions,
 )
 from hetertrain_cloud.store.checkpoints import checkpoint_path
+from hetertrain_core.protocol.messages import MetricName
 
 router = APIRouter(prefix="/api/v1", tags=["versions"])
 READ, WRITE = [needs("versions:read")], [needs("versions:write")]

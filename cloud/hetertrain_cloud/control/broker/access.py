@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.wire import topics
-from hetertrain.wire.signing import CLOUD_SIGNER, CONTROL_SIGNER
+from hetertrain_core.identity.signing import CLOUD_SIGNER, CONTROL_SIGNER
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.messages import GATEWAY_ROLE
 
 AGGREGATOR, CONTROL = CLOUD_SIGNER, CONTROL_SIGNER
 """The users of the cloud's own parts."""

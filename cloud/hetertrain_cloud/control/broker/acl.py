@@ -16,8 +16,6 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from math import sqrt
 
-from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.wire import topics
 from hetertrain_cloud.control.broker.access import (
     AGGREGATOR,
     CONTROL,
@@ -28,6 +26,8 @@ from hetertrain_cloud.control.broker.access import (
     node_rights,
 )
 from hetertrain_cloud.control.broker.dynamic_security import RESPONSE_TOPIC, TOPIC
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.messages import GATEWAY_ROLE
 
 STEP_SECONDS = 5e-9
 """Mosquitto walks its list of users for each line of the file; a step takes about this long."""

@@ -17,13 +17,13 @@ from collections.abc import Callable, Mapping
 from itertools import count
 from math import inf
 
-from hetertrain.errors import TransportError
-from hetertrain.transport import mqtt
-from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.broker.access import Rights
 from hetertrain_cloud.control.broker.acl import FleetRights, mark
 from hetertrain_cloud.control.broker.acl_source import AclSource
 from hetertrain_cloud.control.broker.dynamic_security import DynamicSecurity
+from hetertrain_core.base.errors import TransportError
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.transport import mqtt
 
 CONFIRM_SECONDS = 15.0
 """How long a revocation waits for the broker; the API's clients wait for 20 s."""

@@ -23,11 +23,11 @@ from enum import IntEnum
 from itertools import count
 from typing import Any
 
-from hetertrain.errors import TransportError
-from hetertrain.transport import mqtt
-from hetertrain.transport.mosquitto import PLUGIN_TOPIC
-from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.broker.access import CONTROL, ORDERS, WATCHED, Rights
+from hetertrain_core.base.errors import TransportError
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.transport import mqtt
+from hetertrain_core.transport.brokers.mosquitto import PLUGIN_TOPIC
 
 TOPIC = PLUGIN_TOPIC
 RESPONSE_TOPIC = f"{TOPIC}/response"

@@ -6,18 +6,18 @@ import json
 from datetime import datetime
 from pathlib import Path
 
-from hetertrain.identity.acl_folder import (
+from hetertrain_cloud.control.access.pki.authority import Authority, certificate_in, write_server
+from hetertrain_cloud.control.broker.access import CONTROL
+from hetertrain_cloud.control.broker.acl import cloud_acl
+from hetertrain_cloud.control.broker.dynamic_security import initial_configuration
+from hetertrain_core.identity.acl_folder import (
     ACL_FILE,
     REVOCATIONS_FILE,
     SESSIONS_FILE,
     write_sessions_file,
 )
-from hetertrain.identity.security import rewrite, write_private
-from hetertrain.storage.outputs import set_aside
-from hetertrain_cloud.control.broker.access import CONTROL
-from hetertrain_cloud.control.broker.acl import cloud_acl
-from hetertrain_cloud.control.broker.dynamic_security import initial_configuration
-from hetertrain_cloud.control.pki.authority import Authority, certificate_in, write_server
+from hetertrain_core.identity.security import rewrite, write_private
+from hetertrain_core.storage.outputs import set_aside
 
 DYNSEC_FILE = "dynamic-security.json"
 

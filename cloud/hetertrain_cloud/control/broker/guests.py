@@ -15,11 +15,11 @@ from datetime import datetime, timedelta
 from sqlalchemy import delete, func, select
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.wire import topics
-from hetertrain.wire.cells import gateway_name
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import BrokerGuest, Cell
 from hetertrain_cloud.control.nodes.live import LiveFleet
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.shards import gateway_name
 
 GUEST_TIME, UNLISTED_GUEST_TIME = timedelta(days=14), timedelta(days=180)
 """A guest's entry lasts this long, and is renewed if it is heard in the second half. A depot's

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import json
 
-from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.broker.access import CONTROL, WATCHED
 from hetertrain_cloud.control.broker.dynamic_security import TOPIC, initial_configuration
+from hetertrain_core.protocol.link_events import Outgoing
 
 
 def complete_role(denied: str) -> tuple[Outgoing, ...]:

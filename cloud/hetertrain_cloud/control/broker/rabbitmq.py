@@ -10,9 +10,9 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from hetertrain.transport.dialect import RABBITMQ
-from hetertrain.wire import topics
 from hetertrain_cloud.control.broker.access import Rights
+from hetertrain_core.protocol import topics
+from hetertrain_core.transport.dialect import RABBITMQ
 
 VIRTUAL_HOST, EXCHANGE = "/", "amq.topic"
 """The defaults of ``mqtt.vhost`` and ``mqtt.exchange``."""

@@ -9,22 +9,22 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from pydantic import Field, StringConstraints
 
-from hetertrain.errors import CredentialError
-from hetertrain.identity.broker_renewal import names_digest
-from hetertrain.identity.security import REQUEST_CHARACTERS_MAX, certified_role, read_request
-from hetertrain.logging import get_logger
-from hetertrain_cloud.control.db.problems import ProblemError
-from hetertrain_cloud.control.nodes import enrolment
-from hetertrain_cloud.control.pki.api_hosts import shared_host_warning
-from hetertrain_cloud.control.pki.authority import (
+from hetertrain_cloud.control.access.pki.api_hosts import shared_host_warning
+from hetertrain_cloud.control.access.pki.authority import (
     CELL_UNIT,
     OWN_LIFETIME,
     Authority,
     hosts_of,
     normal_hosts,
 )
+from hetertrain_cloud.control.db.problems import ProblemError
+from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.schemas.fields import Body
+from hetertrain_core.base.errors import CredentialError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.identity.broker_renewal import names_digest
+from hetertrain_core.identity.security import REQUEST_CHARACTERS_MAX, certified_role, read_request
 
 Pem = Annotated[str, StringConstraints(max_length=REQUEST_CHARACTERS_MAX)]
 

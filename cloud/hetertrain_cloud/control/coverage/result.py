@@ -7,18 +7,18 @@ from typing import Literal
 
 from sqlalchemy import select
 
-from hetertrain.core.results.evaluation import Result
-from hetertrain.text import many
 from hetertrain_cloud.control.coverage.tally import Tally, causes_of, tally_of
 from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.tables import Job, Node, Participation
+from hetertrain_cloud.control.jobs.headline import job_headline
 from hetertrain_cloud.control.nodes.job_news import LOST, Part, Report
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.control.training.headline import job_headline
-from hetertrain_cloud.options import StopRule
 from hetertrain_cloud.schemas.coverage import ENOUGH_VEHICLES, Cause, Coverage
-from hetertrain_cloud.store.evaluation_record import Record
+from hetertrain_cloud.schemas.options.job_options import StopRule
+from hetertrain_cloud.store.records.evaluation_record import Record
 from hetertrain_cloud.store.survivors import are_too_many, failure_of
+from hetertrain_core.base.text import many
+from hetertrain_core.evaluation.evaluation import Result
 
 RECENT_VERSIONS = 8
 """Their contributors count as having trained, even before their heartbeats say so."""

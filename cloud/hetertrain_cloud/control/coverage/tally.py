@@ -8,11 +8,11 @@ from collections.abc import Mapping
 
 from pydantic import Field
 
-from hetertrain.text import first_of
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.schemas.coverage import NAMES_MAX, Cause
 from hetertrain_cloud.schemas.fields import Body
 from hetertrain_cloud.store.survivors import are_too_many
+from hetertrain_core.base.text import first_of
 
 CAUSES_MAX = 3
 TRIED_SHARE_MIN = 0.2

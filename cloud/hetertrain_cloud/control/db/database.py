@@ -21,13 +21,7 @@ from sqlalchemy.exc import ArgumentError, DBAPIError
 from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.orm import sessionmaker
 
-from hetertrain.errors import FormatError, StoreError
-from hetertrain.storage.full_disk import is_disk_full
-from hetertrain_cloud.control.db import (  # noqa: F401  # they join the schema
-    publisher_tables,
-    question_tables,
-    shared_tables,
-)
+from hetertrain_cloud.control.db import publisher_tables, query_tables, shared_tables  # noqa: F401  # they join the schema
 from hetertrain_cloud.control.db.engines import (
     BULK_SILENCE_SECONDS,
     READ_ONLY,
@@ -38,6 +32,8 @@ from hetertrain_cloud.control.db.engines import (
 from hetertrain_cloud.control.db.problems import not_found
 from hetertrain_cloud.control.db.room import Room
 from hetertrain_cloud.control.db.tables import AuditHead, Table
+from hetertrain_core.base.errors import FormatError, StoreError
+from hetertrain_core.storage.full_disk import is_disk_full
 
 BATCH = 500
 """Rows that are written in one transaction."""

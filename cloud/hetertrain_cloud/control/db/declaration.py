@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from hetertrain.ota.task_declaration import Declaration
+from hetertrain._sandbox.task_declaration import Declaration
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.record_options import RecordOptions
+from hetertrain_cloud.schemas.options.record_options import RecordOptions
 
 
 def declaration_of(job: Job) -> Declaration | None:

@@ -18,11 +18,11 @@ from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL, ExceptionContext
 from sqlalchemy.exc import OperationalError
 
-from hetertrain.config import read_text
-from hetertrain.errors import SettingsError, StoreError
-from hetertrain.storage.database import log_of, shorten_log
-from hetertrain.storage.store import LOG_BYTES
 from hetertrain_cloud.control.db.room import Room
+from hetertrain_core.base.config import read_text
+from hetertrain_core.base.errors import SettingsError, StoreError
+from hetertrain_core.storage.database import log_of, shorten_log
+from hetertrain_core.storage.store import LOG_BYTES
 
 LOCK_SECONDS = 10
 POOL_CONNECTIONS = 8

@@ -6,11 +6,11 @@ import psycopg
 from sqlalchemy.exc import IntegrityError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
-from hetertrain.errors import StoreError
-from hetertrain.logging import get_logger
-from hetertrain.storage.full_disk import is_disk_full
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.store.history import HistoryError
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.storage.full_disk import is_disk_full
 
 OUTAGES = (OperationalError, PoolTimeoutError, StoreError)
 """The database or the disk cannot be used right now."""

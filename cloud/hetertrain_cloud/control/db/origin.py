@@ -11,10 +11,10 @@ from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict
 
-from hetertrain.ota.file_figures import Measurement
+from hetertrain._export.file_figures import Measurement
 
 Groups = dict[str, dict[str, Any]]
-"""What nodes have measured, by label (``control.training.groups``)."""
+"""What nodes have measured, by label (``jobs.groups``)."""
 
 
 class Document(BaseModel):
@@ -175,7 +175,7 @@ class Origin(Document):
     retry: Retry | None = None
     promotion: Promotion | None = None
     shadow: dict[str, Any] | None = None
-    """The comparison at the promotion, which ``control.ota.shadows.ShadowStatus`` parses."""
+    """The comparison at the promotion, which ``releases.shadows.ShadowStatus`` parses."""
     canary: dict[str, Any] | None = None
     """That of the canary period, once the release is retired."""
 

@@ -8,7 +8,7 @@ from typing import Any
 from sqlalchemy import Select, and_, or_, select
 
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.question_tables import Question
+from hetertrain_cloud.control.db.query_tables import Question
 from hetertrain_cloud.control.db.shared_tables import Supervisor
 from hetertrain_cloud.control.db.tables import Cell, Claim, Job, Node, Table, Token, User
 from hetertrain_cloud.schemas.fields import Body

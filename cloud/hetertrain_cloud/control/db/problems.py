@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
-from hetertrain.errors import HetertrainError
-from hetertrain.labels import label
-from hetertrain.text import first_of
+from hetertrain_cloud.text.labels import label
+from hetertrain_core.base.errors import HetertrainError
+from hetertrain_core.base.text import first_of
 
 NAMES_SHOWN = 5
 

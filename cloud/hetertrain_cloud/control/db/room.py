@@ -24,11 +24,11 @@ from pathlib import Path
 
 from sqlalchemy.exc import OperationalError
 
-from hetertrain.errors import StoreError
-from hetertrain.logging import get_logger
-from hetertrain.storage.database import log_of, shorten_log
-from hetertrain.storage.full_disk import is_disk_full
 from hetertrain_cloud.store.reserve import RESERVE_BYTES, Reserve
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.storage.database import log_of, shorten_log
+from hetertrain_core.storage.full_disk import is_disk_full
 
 AHEAD_BYTES, STEP_BYTES = 4 << 20, 1 << 20
 """The log holds this much beyond its end, and takes it in such steps."""

@@ -35,8 +35,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.types import TypeDecorator
 
-from hetertrain.ota.lifecycle import Phase
 from hetertrain_cloud.control.db.origin import Origin
+from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.schemas.json_values import mended
 
 NAME_CHARACTERS_MAX = 64
@@ -246,14 +246,14 @@ class Node(Table):
     enrolled_at: Mapped[datetime] = mapped_column(UtcTime)
     seen_at: Mapped[datetime | None] = mapped_column(UtcTime)
     software: Mapped[str | None] = mapped_column(String(64))
-    """The version that it last ran (``core.software``); None: not known."""
+    """The version that it last ran (``protocol.software``); None: not known."""
     inventory_digest: Mapped[int | None] = mapped_column(BigInteger)
     inventory: Mapped[bytes | None] = mapped_column(LargeBinary)
     """The payload of its ``Inventory``; None: not known."""
     share: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """A vehicle's place among the jobs (``control.nodes.share``); None: it never had one."""
     route: Mapped[str | None] = mapped_column(_NAME)
-    """A vehicle's usual route (``control.ota.speakers``): a gateway, or empty if direct."""
+    """A vehicle's usual route (``releases.speakers``): a gateway, or empty if direct."""
     contested_at: Mapped[datetime | None] = mapped_column(UtcTime)
     """When another gateway first relayed it since it last used that route."""
     signed_at: Mapped[datetime | None] = mapped_column(UtcTime)
@@ -304,7 +304,7 @@ class ForgottenNode(Table):
 
 
 class Cell(Table):
-    """A data centre's cell, as of its last check-in (``control.cells``)."""
+    """A data centre's cell, as of its last check-in (``control.shards``)."""
 
     __tablename__ = "cell"
     AUDITED = ("host", "port")
@@ -437,7 +437,7 @@ class Job(Table):
     declaration: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """The ``Declaration`` of its present code and parameters; None: its task has none."""
     parent: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
-    """The ``control.ota.lineage.Parent`` that its model began from; None: no known release."""
+    """The ``create.lineage.Parent`` that its model began from; None: no known release."""
     libraries: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """The ``Libraries`` of its package; None: it requires and bundles none."""
     tally: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
@@ -537,7 +537,7 @@ class Release(Table):
     shadow_frame: Mapped[bytes | None] = mapped_column(LargeBinary)
     """The same with the signature that allows a shadow."""
     facts: Mapped[list[str] | None] = mapped_column(JSON(none_as_null=True), deferred=True)
-    """What the manifest's ``facts`` seals (``control.ota.facts``); None: it seals none."""
+    """What the manifest's ``facts`` seals (``create.facts``); None: it seals none."""
     origin_json: Mapped[Json] = mapped_column("origin", JSON)
     """``origin`` as it is stored, for code that handles the whole document."""
     stages: Mapped[list[Any]] = mapped_column(JSON, default=list)
@@ -546,7 +546,7 @@ class Release(Table):
     tally: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """Set: it is retired, and these counts remain of its verdicts."""
     field: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
-    """Its ``control.ota.field.FieldStatus``; None: it has none yet."""
+    """Its ``releases.production_error.FieldStatus``; None: it has none yet."""
 
     @property
     def origin(self) -> Origin:
@@ -564,7 +564,7 @@ class Release(Table):
 
 
 class FieldSample(Table):
-    """A release's recent error at one time (``control.ota.field``). It names no vehicle."""
+    """A release's recent error at one time (``releases.production_error``). It names no vehicle."""
 
     __tablename__ = "field_sample"
 
@@ -576,7 +576,7 @@ class FieldSample(Table):
 
 
 class ReleaseVerdict(Table):
-    """What one vehicle has said of one release (``ota.rollout.Record``). A retired release keeps
+    """What one vehicle has said of one release (``releases.record``). A retired release keeps
     only the rows of vehicles that still use it.
     """
 

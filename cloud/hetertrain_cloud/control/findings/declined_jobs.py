@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from hetertrain.core.messages import NodeState
-from hetertrain.core.reasons import Refusal
-from hetertrain.identity.fleet_key import FINGERPRINT_SOURCE
 from hetertrain_cloud.control.nodes.node_reasons import refusal_of
+from hetertrain_core.base.reasons import Refusal
+from hetertrain_core.identity.fleet_key import FINGERPRINT_SOURCE
+from hetertrain_core.protocol.messages import NodeState
 
 BY_PHRASE = {
     "fleet_key is not set": (

@@ -16,19 +16,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, STANDBY, TRAIN_FAILED, NodeState
-from hetertrain.core.reasons import Code
-from hetertrain.core.rules.eligibility import NETWORK, TIME, Rule
-from hetertrain.core.rules.recording import AWAITED, Status
-from hetertrain.core.software import OLDEST_SUPPORTED, OUTDATED
-from hetertrain.labels import label
-from hetertrain.ota.phrases import reworded
-from hetertrain.text import duration, first_of
-from hetertrain.url_paths import url_path
-from hetertrain.wire import topics
 from hetertrain_cloud.control.db.problems import time_text
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.findings.declined_jobs import advice_for
+from hetertrain_cloud.control.jobs.jobs import is_new
 from hetertrain_cloud.control.nodes.events import (
     LINK_CLOSED,
     doing_of,
@@ -36,11 +27,26 @@ from hetertrain_cloud.control.nodes.events import (
 )
 from hetertrain_cloud.control.nodes.live import STATUS_SECONDS_MAX, LiveFleet
 from hetertrain_cloud.control.nodes.node_reasons import TRAIN_FAILED_PREFIX, reasons_of
-from hetertrain_cloud.control.training.jobs import is_new
-from hetertrain_cloud.record_options import MEANINGS
 from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_cloud.schemas.nodes import CheckState
+from hetertrain_cloud.schemas.options.record_options import MEANINGS
 from hetertrain_cloud.text import depot_text
+from hetertrain_cloud.text.labels import label
+from hetertrain_core.base.reasons import Code
+from hetertrain_core.base.text import duration, first_of
+from hetertrain_core.base.url_paths import url_path
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.messages import (
+    GATEWAY_ROLE,
+    NOT_ELIGIBLE,
+    STANDBY,
+    TRAIN_FAILED,
+    NodeState,
+)
+from hetertrain_core.protocol.rules.eligibility import NETWORK, TIME, Rule
+from hetertrain_core.protocol.rules.recording import AWAITED, Status
+from hetertrain_core.protocol.software import OLDEST_SUPPORTED, OUTDATED
+from hetertrain_core.releases.phrases import reworded
 
 JOBS_NAMED_MAX = 3
 NEED_DEPOT = ("online", "assigned", "gateway", "ordered", "model", "taking_part")

@@ -11,15 +11,15 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from hetertrain_cloud.control.db.tables import Job, Release
-from hetertrain_cloud.control.ota.released_versions import in_use_of, releases_of, taken_back
+from hetertrain_cloud.control.jobs.headline import job_headline
+from hetertrain_cloud.control.releases.released_versions import in_use_of, releases_of, taken_back
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.control.training.headline import job_headline
 from hetertrain_cloud.schemas.evaluations import ComparedShown, ComparisonShown, DriftShown
-from hetertrain_cloud.store.code_record import code_at
-from hetertrain_cloud.store.comparison_record import Compared, Comparison, read_comparison
+from hetertrain_cloud.store.records.code_record import code_at
+from hetertrain_cloud.store.records.comparison_record import Compared, Comparison, read_comparison
 from hetertrain_cloud.text.comparison_text import verdict_text
-from hetertrain_cloud.text.field_text import IF_RETRAINING_FAILS, successor_command
 from hetertrain_cloud.text.figure_text import number
+from hetertrain_cloud.text.production_text import IF_RETRAINING_FAILS, successor_command
 
 WORTHWHILE_GAIN = 0.03
 """From this gain over a released model that has drifted, the advice is to replace it."""

@@ -8,13 +8,12 @@ from dataclasses import dataclass
 
 from sqlalchemy import select
 
-from hetertrain.core.results.outliers import Evidence
 from hetertrain_cloud.control.db.tables import Job, Node
-from hetertrain_cloud.control.ota.released_versions import taken_back_versions
+from hetertrain_cloud.control.jobs.models import kept
+from hetertrain_cloud.control.releases.released_versions import taken_back_versions
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.control.training.models import kept
 from hetertrain_cloud.schemas.evaluations import OutlierShown
-from hetertrain_cloud.store.code_record import model_start
+from hetertrain_cloud.store.records.code_record import model_start
 from hetertrain_cloud.store.suspects import (
     ROLLBACKS_NOTE,
     SUSPECTS_NOTE,
@@ -24,6 +23,7 @@ from hetertrain_cloud.store.suspects import (
     read_suspects,
 )
 from hetertrain_cloud.text.figure_text import number
+from hetertrain_core.evaluation.outliers import Evidence
 
 
 @dataclass(frozen=True, slots=True)

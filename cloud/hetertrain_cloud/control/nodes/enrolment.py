@@ -30,18 +30,8 @@ from pydantic import Field, model_validator
 from sqlalchemy import Select, and_, delete, func, not_, select, update
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.messages import GATEWAY_ROLE, NAME_PATTERN
-from hetertrain.errors import CredentialError
-from hetertrain.identity.enrolment import CERTIFICATE_LIFETIME as CERTIFICATE_LIFETIME
-from hetertrain.identity.enrolment import CLAIM_PREFIX
-from hetertrain.identity.security import (
-    promises_signatures,
-    public_digest,
-    read_request,
-    replaced_expiry,
-    reported_key_store,
-)
-from hetertrain.wire.signing import RESERVED_NAMES
+from hetertrain_cloud.control.access.pki.authority import Authority
+from hetertrain_cloud.control.access.users import digest_of
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.pages import newest_first
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, time_text
@@ -53,9 +43,19 @@ from hetertrain_cloud.control.db.tables import (
     ForgottenNode,
     Node,
 )
-from hetertrain_cloud.control.pki.authority import Authority
-from hetertrain_cloud.control.users import digest_of
 from hetertrain_cloud.schemas.fields import Body, CellHost, Labels, Name, Role
+from hetertrain_core.base.errors import CredentialError
+from hetertrain_core.identity.enrolment import CERTIFICATE_LIFETIME as CERTIFICATE_LIFETIME
+from hetertrain_core.identity.enrolment import CLAIM_PREFIX
+from hetertrain_core.identity.security import (
+    promises_signatures,
+    public_digest,
+    read_request,
+    replaced_expiry,
+    reported_key_store,
+)
+from hetertrain_core.identity.signing import RESERVED_NAMES
+from hetertrain_core.protocol.messages import GATEWAY_ROLE, NAME_PATTERN
 
 RENEWAL_GAIN_MIN = CERTIFICATE_LIFETIME / 2
 """A new certificate is made only if it is valid this much longer; nodes ask after two thirds."""

@@ -24,10 +24,6 @@ from sqlalchemy import ColumnElement, Select, SQLColumnExpression, Text, cast, f
 from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.orm import aliased
 
-from hetertrain.core.messages import GATEWAY_ROLE, NAME_PATTERN, NOT_ELIGIBLE, RECORDING_JOBS_MAX
-from hetertrain.core.private import PrivateState
-from hetertrain.core.reasons import Code
-from hetertrain.core.software import UNKNOWN
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.declaration import record_of
 from hetertrain_cloud.control.db.problems import ProblemError
@@ -35,14 +31,6 @@ from hetertrain_cloud.control.db.tables import Cell, Job, Node
 from hetertrain_cloud.control.nodes.events import LINK_CLOSED, OFFLINE
 from hetertrain_cloud.control.nodes.live import LiveFleet, Seen
 from hetertrain_cloud.control.nodes.share import Holders, count_shares
-from hetertrain_cloud.record_options import (
-    NOT_HEARD,
-    NOT_TOLD,
-    TOO_MANY_JOBS,
-    TOO_OLD,
-    UNDISCLOSED,
-    RecordingSpan,
-)
 from hetertrain_cloud.schemas.fields import (
     EnrolmentState,
     LabelPair,
@@ -53,6 +41,23 @@ from hetertrain_cloud.schemas.fields import (
     Word,
 )
 from hetertrain_cloud.schemas.fleet import EXPIRING
+from hetertrain_cloud.schemas.options.record_options import (
+    NOT_HEARD,
+    NOT_TOLD,
+    TOO_MANY_JOBS,
+    TOO_OLD,
+    UNDISCLOSED,
+    RecordingSpan,
+)
+from hetertrain_core.base.reasons import Code
+from hetertrain_core.protocol.messages import (
+    GATEWAY_ROLE,
+    NAME_PATTERN,
+    NOT_ELIGIBLE,
+    RECORDING_JOBS_MAX,
+)
+from hetertrain_core.protocol.private import PrivateState
+from hetertrain_core.protocol.software import UNKNOWN
 
 LARGE = 1000
 """Smaller fleets are counted each time they are asked about: that takes a few milliseconds."""

@@ -6,10 +6,6 @@ from collections import Counter
 
 from sqlalchemy import select
 
-from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.ota.phrases import reworded
-from hetertrain.wire.cells import gateway_name
-from hetertrain.wire.topics import NO_JOB
 from hetertrain_cloud.control.db.pages import by_name, page_of
 from hetertrain_cloud.control.db.tables import Cell, Node
 from hetertrain_cloud.control.nodes.fleet import Fleet, most
@@ -17,6 +13,10 @@ from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.schemas.fleet import GatewayShown
 from hetertrain_cloud.schemas.pages import Page
+from hetertrain_core.protocol.exchanges.shards import gateway_name
+from hetertrain_core.protocol.messages import GATEWAY_ROLE
+from hetertrain_core.protocol.topics import NO_JOB
+from hetertrain_core.releases.phrases import reworded
 
 
 def gateway_page(

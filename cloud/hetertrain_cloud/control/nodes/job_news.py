@@ -19,10 +19,10 @@ from enum import StrEnum
 from threading import Lock
 from typing import NamedTuple
 
-from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, TRAIN_FAILED, NodeState
-from hetertrain.core.reasons import Code, Refusal
 from hetertrain_cloud.control.nodes.events import printable
 from hetertrain_cloud.control.nodes.node_reasons import TRAIN_FAILED_PREFIX, reasons_of, refusal_of
+from hetertrain_core.base.reasons import Code, Refusal
+from hetertrain_core.protocol.messages import GATEWAY_ROLE, STANDBY, TRAIN_FAILED, NodeState
 
 PENDING_MAX = 1_000_000
 UNCOUNTED = "?"

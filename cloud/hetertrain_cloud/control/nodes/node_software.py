@@ -8,8 +8,8 @@ from threading import Lock
 from sqlalchemy import select, update
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.software import OTHER, OUTDATED
 from hetertrain_cloud.control.db.tables import Node
+from hetertrain_core.protocol.software import OTHER, OUTDATED
 
 PENDING_MAX = 1_000_000
 BATCH = 500

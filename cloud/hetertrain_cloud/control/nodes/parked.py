@@ -7,9 +7,9 @@ from datetime import datetime
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.core.pacing.roster import is_parked
 from hetertrain_cloud.control.db.tables import Job, Node
+from hetertrain_core.aggregation.pacing.roster import is_parked
+from hetertrain_core.protocol.messages import GATEWAY_ROLE
 
 
 def parked_nodes(transaction: Session, job: Job, now: datetime) -> tuple[str, ...]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from threading import Lock
 from typing import NamedTuple
 
-from hetertrain.core.messages import NodeState
-from hetertrain.core.status import MILESTONES_MAX, milestone
+from hetertrain_core.protocol.messages import NodeState
+from hetertrain_core.protocol.status import MILESTONES_MAX, milestone
 
 
 class Heard(NamedTuple):

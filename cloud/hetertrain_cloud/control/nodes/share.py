@@ -10,8 +10,8 @@ from functools import lru_cache
 from sqlalchemy import ColumnElement, Text, cast, func, select
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.messages import ASSIGNED_MAX
 from hetertrain_cloud.control.db.tables import Json, Node
+from hetertrain_core.protocol.messages import ASSIGNED_MAX
 
 DORMANT = timedelta(days=30)
 """A vehicle that was not heard for so long counts for no job. A holiday is shorter."""

@@ -9,11 +9,11 @@ from sqlalchemy import select
 from hetertrain_cloud.control.broker.access import node_rights
 from hetertrain_cloud.control.db.problems import time_text
 from hetertrain_cloud.control.db.tables import Job, Node
+from hetertrain_cloud.control.jobs.jobs import jobs_of
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.nodes.events import Event
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.training.jobs import jobs_of
-from hetertrain_cloud.schemas.claims import BrokerShown, Enrolment
+from hetertrain_cloud.schemas.enrolment_tokens import BrokerShown, Enrolment
 
 
 def enrol(

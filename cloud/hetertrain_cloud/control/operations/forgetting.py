@@ -16,15 +16,11 @@ from collections.abc import Collection
 from sqlalchemy import Text, cast, delete, select, update
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.ota.release import WatchRule
-from hetertrain.ota.stage_tally import is_excused
-from hetertrain.ota.standing import ReasonCode
 from hetertrain_cloud.control.coverage import tally
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.problems import conflict
-from hetertrain_cloud.control.db.question_tables import Addressee, Question
+from hetertrain_cloud.control.db.query_tables import Addressee, Question
 from hetertrain_cloud.control.db.tables import (
     AuditEntry,
     BrokerGuest,
@@ -40,9 +36,14 @@ from hetertrain_cloud.control.db.tables import (
     ReleaseVerdict,
     VersionGroups,
 )
-from hetertrain_cloud.control.ota import facts, field, verdicts
-from hetertrain_cloud.control.questions.rules import note_refusal
+from hetertrain_cloud.control.queries.rules import note_refusal
+from hetertrain_cloud.control.releases import production_error, verdicts
+from hetertrain_cloud.control.releases.create import facts
+from hetertrain_cloud.control.releases.rollout.stage_tally import is_excused
 from hetertrain_cloud.store.erasure import ERASED, in_record, in_text, new_alias
+from hetertrain_core.protocol.messages import GATEWAY_ROLE
+from hetertrain_core.releases.release import WatchRule
+from hetertrain_core.releases.standing import ReasonCode
 
 CONTROL_PLANE = "control plane"
 """The part that is pending until all others are done."""
@@ -107,7 +108,7 @@ def _erase_groups(transaction: Transaction, labels: set[str]) -> None:
                 origin = origin.changed(**{period: kept | {"groups": without(kept["groups"])}})
         release.origin = origin.changed(groups=without(origin.groups))
         release.facts = release.facts and facts.erase(release.facts, facts.GROUP, labels)
-    field.forget_labels(transaction, labels)
+    production_error.forget_labels(transaction, labels)
 
 
 def erase_mentions(transaction: Transaction, name: str) -> None:
@@ -129,7 +130,7 @@ def erase_mentions(transaction: Transaction, name: str) -> None:
         release.reason = in_text(reason, name, alias)
         release.origin_json = in_record(release.origin_json, name, alias)
         release.facts = release.facts and facts.erase(release.facts, facts.CONTRIBUTOR, {name})
-        field.forget_vehicle(release, name)
+        production_error.forget_vehicle(release, name)
     _erase_records(transaction, name, alias)
     asked = select(Addressee.question).where(Addressee.node == name, Addressee.report.is_(None))
     for question in transaction.scalars(

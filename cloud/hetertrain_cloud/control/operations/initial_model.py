@@ -13,23 +13,29 @@ from pathlib import Path
 
 from safetensors import SafetensorError
 
-from hetertrain.arrays import HEADLINE_KEY, LAYOUT_KEY, load_initial
-from hetertrain.errors import FrameError, LayoutError, SettingsError, TaskError, TrainError
-from hetertrain.ota.built_model import ORIGIN_KEY, START_KEY, TORCH_KEY, Beginning, origin_mark
-from hetertrain.ota.stages import InconclusiveError
-from hetertrain.ota.task_process import INITIAL_MODEL, StartError, try_task
-from hetertrain.task.conversion import Conversion
-from hetertrain.task.private import origin_of
+from hetertrain._sandbox.built_model import ORIGIN_KEY, START_KEY, TORCH_KEY, Beginning, origin_mark
+from hetertrain._sandbox.stages import InconclusiveError
+from hetertrain._sandbox.task_process import INITIAL_MODEL, StartError, try_task
+from hetertrain._task.arrays import HEADLINE_KEY, LAYOUT_KEY, load_initial
+from hetertrain._task.conversion import Conversion
+from hetertrain._task.private import origin_of
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.jobs.job_code import has_begun
+from hetertrain_cloud.control.jobs.parameters import runs_task
+from hetertrain_cloud.control.jobs.task_code import folders_for, is_installed, task_in
 from hetertrain_cloud.control.operations.model_sources import Source, opened, uploaded
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.control.training.job_code import has_begun
-from hetertrain_cloud.control.training.parameters import runs_task
-from hetertrain_cloud.control.training.task_code import folders_for, is_installed, task_in
 from hetertrain_cloud.schemas.job_specification import JobSpecification
 from hetertrain_cloud.store.checkpoints import metadata_of
 from hetertrain_cloud.store.file_store import store_file
+from hetertrain_core.base.errors import (
+    FrameError,
+    LayoutError,
+    SettingsError,
+    TaskError,
+    TrainError,
+)
 
 SOURCE_KEY = "hetertrain-source"
 """In the metadata of a file that the cloud has made: the request's ``initial_model``, or ""."""

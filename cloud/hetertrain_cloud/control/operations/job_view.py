@@ -10,13 +10,6 @@ from math import inf
 
 from sqlalchemy import func, select
 
-from hetertrain.core.classes.failures import offset_warnings
-from hetertrain.core.results.collapse import collapse_warnings
-from hetertrain.core.results.divergence import Score
-from hetertrain.core.results.evaluation import NAMED_MAX, Headline
-from hetertrain.errors import StoreError
-from hetertrain.ota.lifecycle import Phase
-from hetertrain.ota.phrases import reworded
 from hetertrain_cloud.control import depots
 from hetertrain_cloud.control.coverage.result import caution, coverage_of, why_not_stopping
 from hetertrain_cloud.control.db.declaration import declaration_of, record_of
@@ -25,31 +18,32 @@ from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.findings.divergence import divergence_shown, diverging
 from hetertrain_cloud.control.findings.drift import comparison_shown, drift_shown, standings_of
 from hetertrain_cloud.control.findings.outliers import outlier_shown, outliers
-from hetertrain_cloud.control.nodes.fleet import Census, most, position_of
-from hetertrain_cloud.control.ota.released_versions import (
-    in_use_of,
-    releases_of,
-    replacement_of,
-    taken_back_versions,
-)
-from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown, measurements
-from hetertrain_cloud.control.questions.job_results import JobResults
-from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.control.training import jobs as rules
-from hetertrain_cloud.control.training.doubts import dominated, far_behind, reversed_rule
-from hetertrain_cloud.control.training.headline import direction_remedy, why_no_best
-from hetertrain_cloud.control.training.job_libraries import count_libraries
-from hetertrain_cloud.control.training.job_state import job_state
-from hetertrain_cloud.control.training.models import best
-from hetertrain_cloud.control.training.private_jobs import (
+from hetertrain_cloud.control.jobs import jobs as rules
+from hetertrain_cloud.control.jobs.doubts import dominated, far_behind, reversed_rule
+from hetertrain_cloud.control.jobs.headline import direction_remedy, why_no_best
+from hetertrain_cloud.control.jobs.job_libraries import count_libraries
+from hetertrain_cloud.control.jobs.job_state import job_state
+from hetertrain_cloud.control.jobs.models import best
+from hetertrain_cloud.control.jobs.private_jobs import (
     budget_warnings,
     depot_warnings,
     privacy_of,
     privacy_warnings,
 )
-from hetertrain_cloud.control.training.split import planned_vehicles, split_around
-from hetertrain_cloud.options import StopRule
+from hetertrain_cloud.control.jobs.split import planned_vehicles, split_around
+from hetertrain_cloud.control.nodes.fleet import Census, most, position_of
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.queries.evaluation_view import evaluation_shown, measurements
+from hetertrain_cloud.control.queries.job_results import JobResults
+from hetertrain_cloud.control.releases.released_versions import (
+    in_use_of,
+    releases_of,
+    replacement_of,
+    taken_back_versions,
+)
+from hetertrain_cloud.control.stores import Stores
+from hetertrain_cloud.decisions.divergence import Score
+from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.schemas.evaluations import HeadlineShown
 from hetertrain_cloud.schemas.jobs import (
     BatchNormShown,
@@ -62,14 +56,20 @@ from hetertrain_cloud.schemas.jobs import (
     PrivacyShown,
     WaitingFor,
 )
-from hetertrain_cloud.store.batch_norm_record import STATUS_NOTE, read_status
-from hetertrain_cloud.store.code_record import code_at, model_start
-from hetertrain_cloud.store.evaluation_record import Record
+from hetertrain_cloud.schemas.options.job_options import StopRule
 from hetertrain_cloud.store.history import (
     DISCARDED_NOTE,
     JobHistory,
     noted_newest,
 )
+from hetertrain_cloud.store.records.batch_norm_record import STATUS_NOTE, read_status
+from hetertrain_cloud.store.records.code_record import code_at, model_start
+from hetertrain_cloud.store.records.evaluation_record import Record
+from hetertrain_cloud.text.class_failures import offset_warnings
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.evaluation.collapse import collapse_warnings
+from hetertrain_core.evaluation.evaluation import NAMED_MAX, Headline
+from hetertrain_core.releases.phrases import reworded
 
 RATE_SECONDS, RATE_SECONDS_MIN = 3600.0, 5.0
 RATE_VERSIONS = 50

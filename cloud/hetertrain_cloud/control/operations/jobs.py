@@ -6,35 +6,35 @@ from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
-from hetertrain.ota.lifecycle import ENDED
-from hetertrain.task.names import Names
-from hetertrain.task.private import Suitability
+from hetertrain._task.names import Names
+from hetertrain._task.private import Suitability
+from hetertrain_cloud.control.bucket import placement
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError, check_revision, conflict
 from hetertrain_cloud.control.db.tables import Job, Participation
-from hetertrain_cloud.control.operations import initial_model
-from hetertrain_cloud.control.operations.initial_model import Settled
-from hetertrain_cloud.control.ota.lineage import Parent, find_parent, successor_advice
-from hetertrain_cloud.control.ota.released_versions import releases_of
-from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.questions.rules import detach
-from hetertrain_cloud.control.shared import placement
-from hetertrain_cloud.control.training import job_code
-from hetertrain_cloud.control.training import jobs as rules
-from hetertrain_cloud.control.training.job_input import check_record, find_declaration
-from hetertrain_cloud.control.training.job_libraries import find_libraries
-from hetertrain_cloud.control.training.jobs import delete_folder
-from hetertrain_cloud.control.training.parameters import check_parameters
-from hetertrain_cloud.control.training.private_jobs import (
+from hetertrain_cloud.control.jobs import job_code
+from hetertrain_cloud.control.jobs import jobs as rules
+from hetertrain_cloud.control.jobs.job_input import check_record, find_declaration
+from hetertrain_cloud.control.jobs.job_libraries import find_libraries
+from hetertrain_cloud.control.jobs.jobs import delete_folder
+from hetertrain_cloud.control.jobs.parameters import check_parameters
+from hetertrain_cloud.control.jobs.private_jobs import (
     check_key_holder,
     check_noise,
     end_plan,
     privacy_of,
 )
-from hetertrain_cloud.control.training.strategies import check_strategy
+from hetertrain_cloud.control.jobs.strategies import check_strategy
+from hetertrain_cloud.control.jobs.suitability import examine_job
+from hetertrain_cloud.control.operations import initial_model
+from hetertrain_cloud.control.operations.initial_model import Settled
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.queries.rules import detach
+from hetertrain_cloud.control.releases.create.lineage import Parent, find_parent, successor_advice
+from hetertrain_cloud.control.releases.released_versions import releases_of
+from hetertrain_cloud.decisions.lifecycle import ENDED
 from hetertrain_cloud.store.history import HistoryError
-from hetertrain_cloud.store.privacy_record import plan_of
-from hetertrain_cloud.suitability import examine_job
+from hetertrain_cloud.store.records.privacy_record import plan_of
 
 
 def create_job(plane: ControlPlane, actor: str, new: rules.NewJob) -> tuple[Job, Settled]:

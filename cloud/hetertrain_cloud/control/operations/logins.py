@@ -7,15 +7,15 @@ import math
 from dataclasses import dataclass
 from functools import partial
 
-from hetertrain.logging import get_logger
-from hetertrain.text import many
-from hetertrain_cloud.control import users
+from hetertrain_cloud.control.access import users
+from hetertrain_cloud.control.access.users import Principal
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Session, User
 from hetertrain_cloud.control.limiter import Limiter
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.control.users import Principal
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.base.text import many
 
 GUESSES_MAX, GUESS_SECONDS = 5, 900.0
 """Most wrong passwords for one name, from one address, in this time."""

@@ -8,16 +8,16 @@ from math import nan
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 from sqlalchemy import select
 
-from hetertrain.errors import StoreError
 from hetertrain_cloud.control import alerts
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE
 from hetertrain_cloud.control.db.tables import Cell, Job
+from hetertrain_cloud.control.jobs.job_state import job_state
 from hetertrain_cloud.control.nodes.node_software import bounded
-from hetertrain_cloud.control.operations.cells import describer
-from hetertrain_cloud.control.ota.field import watched
+from hetertrain_cloud.control.operations.shards import describer
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.questions.job_results import JobResults
-from hetertrain_cloud.control.training.job_state import job_state
+from hetertrain_cloud.control.queries.job_results import JobResults
+from hetertrain_cloud.control.releases.production_error import watched
+from hetertrain_core.base.errors import StoreError
 
 
 def scrape(plane: ControlPlane) -> bytes:

@@ -10,19 +10,19 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from hetertrain.export import WEIGHTS
-from hetertrain.ota.release import Manifest
-from hetertrain.task.names import Names
+from hetertrain._export import WEIGHTS
+from hetertrain._task.names import Names
 from hetertrain_cloud.control.db.declaration import declaration_of
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job, Release
-from hetertrain_cloud.control.ota.releases import input_of
-from hetertrain_cloud.control.questions.named_versions import version_number
+from hetertrain_cloud.control.jobs.models import model_file
+from hetertrain_cloud.control.queries.named_versions import version_number
+from hetertrain_cloud.control.releases.releases import input_of
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.control.training.models import model_file
 from hetertrain_cloud.schemas.fields import VersionName
-from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.model_names import release_names, with_names
+from hetertrain_cloud.store.records.code_record import code_at
+from hetertrain_core.releases.release import Manifest
 
 RIGHTS = {"job": "versions:read", "release": "releases:read"}
 """What a caller needs to start from a model of each kind."""

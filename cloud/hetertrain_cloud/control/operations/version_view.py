@@ -10,19 +10,18 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any
 
-from hetertrain.core.results.outliers import Probed
-from hetertrain.privacy.estimates import MetricFigures
 from hetertrain_cloud.control.coverage.result import coverage_of
 from hetertrain_cloud.control.db.pages import page_of
 from hetertrain_cloud.control.db.problems import not_found
-from hetertrain_cloud.control.db.question_tables import Question
+from hetertrain_cloud.control.db.query_tables import Question
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.findings.outliers import outlier_shown, outliers
-from hetertrain_cloud.control.ota.released_versions import releases_of
-from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown, measurements
-from hetertrain_cloud.control.questions.job_results import JobResults
+from hetertrain_cloud.control.jobs.models import kept
+from hetertrain_cloud.control.queries.evaluation_view import evaluation_shown, measurements
+from hetertrain_cloud.control.queries.job_results import JobResults
+from hetertrain_cloud.control.releases.released_versions import releases_of
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.control.training.models import kept
+from hetertrain_cloud.decisions.private_estimates import MetricFigures
 from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.schemas.versions import (
     MILESTONES_MAX,
@@ -35,11 +34,12 @@ from hetertrain_cloud.schemas.versions import (
     VersionShown,
     VersionWithContributions,
 )
-from hetertrain_cloud.store.code_record import CodeRecord, code_among, code_records
-from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import time_of
-from hetertrain_cloud.store.privacy_record import VersionPrivacy
+from hetertrain_cloud.store.records.code_record import CodeRecord, code_among, code_records
+from hetertrain_cloud.store.records.evaluation_record import Record
+from hetertrain_cloud.store.records.privacy_record import VersionPrivacy
 from hetertrain_cloud.text import evaluation_text
+from hetertrain_core.evaluation.outliers import Probed
 
 
 def page(

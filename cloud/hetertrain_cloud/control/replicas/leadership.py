@@ -1,7 +1,7 @@
 """Which control plane does the upkeep, as the API and the upkeep itself see it.
 
 ``Leadership`` is that of the only control plane of an SQLite database. On PostgreSQL,
-``server.election.Election`` takes its place.
+``leader.election.Election`` takes its place.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from hetertrain import __version__
-from hetertrain.errors import TransportError
-from hetertrain.identity.security import utc_now
+from hetertrain_core.base.errors import TransportError
+from hetertrain_core.identity.security import utc_now
 
 
 class NotLeaderError(TransportError):

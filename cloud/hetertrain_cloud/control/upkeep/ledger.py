@@ -14,7 +14,6 @@ from functools import cache
 
 from sqlalchemy import Text, cast, delete, insert, select, update
 
-from hetertrain.core.messages import NOT_ELIGIBLE
 from hetertrain_cloud.control.coverage.tally import Tally, causes_of, tally_of
 from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.tables import AuditHead, Job, Node, Participation
@@ -24,6 +23,7 @@ from hetertrain_cloud.control.nodes.job_news import LOST, UNCOUNTED, Part, Repor
 from hetertrain_cloud.control.nodes.share import STORED, Share
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.coverage import ENOUGH_VEHICLES
+from hetertrain_core.protocol.messages import NOT_ELIGIBLE
 
 LATE = timedelta(minutes=10)
 """Reports count for this long after a job's end, because a short job can end before a failure."""

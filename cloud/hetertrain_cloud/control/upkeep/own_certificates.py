@@ -9,17 +9,17 @@ from pathlib import Path
 from cryptography import x509
 from sqlalchemy import update
 
-from hetertrain.errors import HetertrainError
-from hetertrain.identity.certificate_watch import CertificateWatch
-from hetertrain.identity.security import read_certificate
-from hetertrain.logging import get_logger
-from hetertrain.transport.endpoint import Endpoint
+from hetertrain_cloud.control.access.pki.authority import BACKDATING, write_own, write_server
+from hetertrain_cloud.control.access.pki.fleet_certificate import serve
 from hetertrain_cloud.control.broker.access import AGGREGATOR, CONTROL
 from hetertrain_cloud.control.db.tables import Job, number_after
-from hetertrain_cloud.control.pki.authority import BACKDATING, write_own, write_server
-from hetertrain_cloud.control.pki.fleet_certificate import serve
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_core.base.errors import HetertrainError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.identity.certificate_watch import CertificateWatch
+from hetertrain_core.identity.security import read_certificate
+from hetertrain_core.transport.endpoint import Endpoint
 
 API = "the API"
 

@@ -13,41 +13,41 @@ from pathlib import Path
 from sqlalchemy import select
 from sqlalchemy.exc import SQLAlchemyError
 
-from hetertrain.errors import HetertrainError, TaskError
-from hetertrain.export import WEIGHTS
-from hetertrain.logging import get_logger
-from hetertrain.ota.canary import WEATHER
-from hetertrain.ota.file_figures import Measurement, Measuring, digests_of, parse_headline
-from hetertrain.ota.interface import Interface
-from hetertrain.ota.lifecycle import Phase
-from hetertrain.ota.release import Basis, Manifest, NoisyBasis, ReleaseFile, WatchRule
-from hetertrain.ota.task_process import export_task, measure_task
-from hetertrain.ota.ways import Way
-from hetertrain.signals.declaration import SignalInput
-from hetertrain.task.names import Names
-from hetertrain.text import first_of
+from hetertrain._export import WEIGHTS
+from hetertrain._export.file_figures import Measurement, Measuring, digests_of, parse_headline
+from hetertrain._sandbox.task_process import export_task, measure_task
+from hetertrain._task.names import Names
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.origin import Figure, Origin, Unverified, json_of
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job, Json, Release, number_after
-from hetertrain_cloud.control.ota import facts, measurements
-from hetertrain_cloud.control.ota.interface import (
+from hetertrain_cloud.control.jobs.models import model_file
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.releases.create import facts, measurements
+from hetertrain_cloud.control.releases.create.interface import (
     declare,
     declared_differences,
     file_differences,
     name_differences,
 )
-from hetertrain_cloud.control.ota.lineage import line_of
-from hetertrain_cloud.control.ota.packing import Packing
-from hetertrain_cloud.control.ota.provenance import facts_of
-from hetertrain_cloud.control.ota.released_versions import in_use
-from hetertrain_cloud.control.ota.releases import end_export
-from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.releases.create.lineage import line_of
+from hetertrain_cloud.control.releases.create.packing import Packing
+from hetertrain_cloud.control.releases.create.provenance import facts_of
+from hetertrain_cloud.control.releases.released_versions import in_use
+from hetertrain_cloud.control.releases.releases import end_export
 from hetertrain_cloud.control.replicas.leadership import NotLeaderError
 from hetertrain_cloud.control.stored_package import StoredPackage
-from hetertrain_cloud.control.training.models import model_file
-from hetertrain_cloud.store.code_record import code_at
+from hetertrain_cloud.decisions.canary import WEATHER
+from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.store.file_store import FileStore, FolderStore
+from hetertrain_cloud.store.records.code_record import code_at
+from hetertrain_core.base.errors import HetertrainError, TaskError
+from hetertrain_core.base.logging import get_logger
+from hetertrain_core.base.text import first_of
+from hetertrain_core.protocol.signals.declaration import SignalInput
+from hetertrain_core.releases.files.ways import Way
+from hetertrain_core.releases.interface import Interface
+from hetertrain_core.releases.release import Basis, Manifest, NoisyBasis, ReleaseFile, WatchRule
 
 EARLIER = {Phase.COMPLETE: 5, Phase.TAKEN_BACK: 1}
 """By state, the releases to which a new one has differences: vehicles may have missed some."""

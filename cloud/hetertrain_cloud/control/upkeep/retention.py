@@ -11,12 +11,12 @@ from pathlib import Path
 
 from sqlalchemy import Connection, delete, select, text
 
-from hetertrain.logging import get_logger
 from hetertrain_cloud.control.db import audit
 from hetertrain_cloud.control.db.tables import AuditEntry, AuditHead, Claim, Node, Session, Token
+from hetertrain_cloud.control.jobs import jobs
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.training import jobs
+from hetertrain_core.base.logging import get_logger
 
 PERIOD = timedelta(hours=1)
 ENTRIES_MAX = 10_000

@@ -1,4 +1,4 @@
-"""The driver of ``ota.rollout``: heartbeats into the database, and orders out of it.
+"""The driver of ``rollout.rollout``: heartbeats into the database, and orders out of it.
 
 The upkeep thread owns it, and is the only writer of verdicts and field errors but for
 ``forgetting``. It keeps a copy of them, which changes only after the database has.
@@ -13,23 +13,33 @@ from math import inf
 
 from sqlalchemy import delete, select
 
-from hetertrain.core.messages import ReleaseState
-from hetertrain.ota import rollout as machine
-from hetertrain.ota.detections import COSTS
-from hetertrain.ota.lifecycle import OFFERED, Phase
-from hetertrain.ota.phrases import codes_of
-from hetertrain.ota.record import Record
-from hetertrain.ota.release_order import VehicleOrder, frames_of, order_for
-from hetertrain.ota.rollout_state import Fleet, Labels, Rollout
-from hetertrain.ota.standing import PRESENT, ReasonCode
 from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.nodes.release_news import Heard
-from hetertrain_cloud.control.ota import field, releases, shadows, speakers, verdicts
-from hetertrain_cloud.control.ota.speakers import Speakers, Statement
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.schemas.field import FieldStatus
+from hetertrain_cloud.control.releases import (
+    production_error,
+    releases,
+    shadows,
+    speakers,
+    verdicts,
+)
+from hetertrain_cloud.control.releases.rollout import rollout as machine
+from hetertrain_cloud.control.releases.rollout.assigned_releases import (
+    VehicleOrder,
+    frames_of,
+    order_for,
+)
+from hetertrain_cloud.control.releases.rollout.rollout_state import Fleet, Labels, Rollout
+from hetertrain_cloud.control.releases.speakers import Speakers, Statement
+from hetertrain_cloud.decisions.lifecycle import OFFERED, Phase
+from hetertrain_cloud.schemas.production_error import FieldStatus
+from hetertrain_core.protocol.messages import ReleaseState
+from hetertrain_core.releases.canary.detections import COSTS
+from hetertrain_core.releases.phrases import codes_of
+from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.standing import PRESENT, ReasonCode
 
 ACTOR = "control plane"
 _FOR_USE, _AS_SHADOW = Release.frame.is_not(None), Release.shadow_frame.is_not(None)
@@ -190,14 +200,16 @@ class Rollouts:
             if not rollout.is_retired and rollout.state != Phase.SHADOW:
                 later, own = newest_first[:place], records[rollout.digest]
                 origin = self._origins[rollout.name]
-                status = field.assess(rollout, later, fleet(), own, before, now, origin=origin)
+                status = production_error.assess(
+                    rollout, later, fleet(), own, before, now, origin=origin
+                )
                 self._keep(rollout, status)
         self._assessed_at, self._has_news, self._why_kept = now.timestamp(), False, {}
 
     def _keep(self, rollout: Rollout, status: FieldStatus) -> None:
         if status != self._fields[rollout.name]:
             with self._plane.change(ACTOR) as change:
-                field.store(change, rollout.name, status)
+                production_error.store(change, rollout.name, status)
             self._fields[rollout.name] = status
 
     def _step(
@@ -272,7 +284,7 @@ class Rollouts:
                     self._records.setdefault(node, {})[named[name].digest] = record
         self._rollouts = {each.digest: each for each in named.values()}
         self._revisions = {row.name: row.revision for row in rows}
-        self._fields = {row.name: field.status_of(row) for row in rows}
+        self._fields = {row.name: production_error.status_of(row) for row in rows}
         self._origins = {row.name: row.origin for row in rows if row.tally is None}
         self._is_loaded, self._orders, self._has_news = True, {}, True
         self.revision += 1

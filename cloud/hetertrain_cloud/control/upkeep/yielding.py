@@ -15,11 +15,11 @@ from datetime import datetime, timedelta
 
 from sqlalchemy import select
 
-from hetertrain.wire.reports import AggregatorStatus
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.ota.field import decayed_jobs
+from hetertrain_cloud.control.jobs.jobs import note_change
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.training.jobs import note_change
+from hetertrain_cloud.control.releases.production_error import decayed_jobs
+from hetertrain_core.protocol.exchanges.reports import AggregatorStatus
 
 GRACE = timedelta(minutes=10)
 KEEPS = timedelta(days=1)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from hetertrain.errors import PrivacyError
-from hetertrain.storage.writer import Done, Job
-from hetertrain.wire import topics
 from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
-from hetertrain_cloud.key_holders import NamedKeyHolder
+from hetertrain_cloud.key_holder.key_holders import NamedKeyHolder
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_core.base.errors import PrivacyError
+from hetertrain_core.protocol import topics
+from hetertrain_core.storage.writer import Done, Job
 from hetertrain_lab.sim.private.world import PrivateWorld
 from hetertrain_lab.sim.processes import CLOUD_SHAPE, between
 from hetertrain_lab.sim.processes.cloud import Cloud, assemble

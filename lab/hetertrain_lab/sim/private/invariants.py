@@ -15,18 +15,18 @@ from math import inf
 import numpy as np
 from numpy.typing import ArrayLike
 
-from hetertrain.core.frames import unpack
-from hetertrain.core.messages import Begin, Chunk, Missing, Outcome, Verdict
-from hetertrain.core.private import Key, MaskedReport, PrivateState
-from hetertrain.privacy.accounting import compose, epsilon_of
-from hetertrain.privacy.masking import quantise
-from hetertrain.privacy.plan import Plan
-from hetertrain.privacy.records import sha256
-from hetertrain.privacy.reports import WORD, Answer, Envelope, Report
-from hetertrain.wire.reports import LogLines
-from hetertrain.wire.transfer import Receiver
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_cloud.store.privacy_record import privacy_of
+from hetertrain_cloud.store.records.privacy_record import privacy_of
+from hetertrain_core.privacy.accounting import compose, epsilon_of
+from hetertrain_core.privacy.masking import quantise
+from hetertrain_core.privacy.plan import Plan
+from hetertrain_core.privacy.records import sha256
+from hetertrain_core.privacy.reports import WORD, Answer, Envelope, Report
+from hetertrain_core.protocol.exchanges.reports import LogLines
+from hetertrain_core.protocol.frames import unpack
+from hetertrain_core.protocol.messages import Begin, Chunk, Missing, Outcome, Verdict
+from hetertrain_core.protocol.private import Key, MaskedReport, PrivateState
+from hetertrain_core.protocol.transfer import Receiver
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_vehicle.rules.privacy import PrivacyRules
 

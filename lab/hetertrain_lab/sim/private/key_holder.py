@@ -7,13 +7,13 @@ from typing import cast
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from hetertrain.errors import KeyHolderError
-from hetertrain.key_holder.holder import KeyHolder, Limits
-from hetertrain.key_holder.interface import KeyHolderPort
-from hetertrain.key_holder.noise import simulated_noise
-from hetertrain.privacy.plan import Plan, Terms
-from hetertrain.privacy.reports import Answer, Envelope, Refusal
-from hetertrain.storage.ledger import MemoryLedger
+from hetertrain_cloud.key_holder.holder import KeyHolder, Limits
+from hetertrain_cloud.key_holder.interface import KeyHolderPort
+from hetertrain_cloud.key_holder.noise import simulated_noise
+from hetertrain_core.base.errors import KeyHolderError
+from hetertrain_core.privacy.plan import Plan, Terms
+from hetertrain_core.privacy.reports import Answer, Envelope, Refusal
+from hetertrain_core.storage.ledger import MemoryLedger
 from hetertrain_lab.sim.private.invariants import ReportLedger
 from hetertrain_lab.sim.processes import between, up_seconds
 from hetertrain_lab.sim.world import World

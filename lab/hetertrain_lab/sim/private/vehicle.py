@@ -8,25 +8,25 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import ArrayLike
 
-from hetertrain.core.layout import Vector
-from hetertrain.core.messages import TrainCommand, Trained
-from hetertrain.core.private import PrivateCommand, restate
-from hetertrain.errors import TrainError
-from hetertrain.privacy.plan import Plan, Scope
-from hetertrain.privacy.reports import Report
-from hetertrain.storage.ledger import MemoryLedger
-from hetertrain.storage.store import FILE, Store
+from hetertrain_core.base.errors import TrainError
+from hetertrain_core.learning.layout import Vector
+from hetertrain_core.privacy.plan import Plan, Scope
+from hetertrain_core.privacy.reports import Report
+from hetertrain_core.protocol.messages import TrainCommand, Trained
+from hetertrain_core.protocol.private import PrivateCommand, restate
+from hetertrain_core.storage.ledger import MemoryLedger
+from hetertrain_core.storage.store import FILE, Store
 from hetertrain_lab.sim.ignition import Ignition
+from hetertrain_lab.sim.learning.trainers import Learner, SimulatedTrainer
 from hetertrain_lab.sim.private.world import PrivateWorld
 from hetertrain_lab.sim.processes import Vehicle, new_uplink
 from hetertrain_lab.sim.scenario import NodePlan, Vehicles
-from hetertrain_lab.sim.trainers import Learner, SimulatedTrainer
 from hetertrain_vehicle.agent import LOG_BYTES, PAGE_BYTES
 from hetertrain_vehicle.private.driver import PrivateDriver
 from hetertrain_vehicle.private.uplink import PrivateUplink
 from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
-from hetertrain_vehicle.training.private_step import TurnClock, private_delta
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_vehicle.trainer.private_step import TurnClock, private_delta
+from hetertrain_vehicle.trainer.trainer import Trainer
 
 PINNED = "its owner has pinned a key holder"
 

@@ -7,9 +7,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.frames import carries, unpack_as
-from hetertrain.core.messages import Verdict
-from hetertrain.wire import topics
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import carries, unpack_as
+from hetertrain_core.protocol.messages import Verdict
 from hetertrain_lab.sim.private.invariants import ReportLedger
 from hetertrain_lab.sim.private.key_holder import SimulatedKeyHolder
 from hetertrain_lab.sim.scenario import Scenario

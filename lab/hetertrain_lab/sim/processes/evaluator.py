@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from hetertrain.core.model import Checkpoint
 from hetertrain_cloud.evaluation.evaluator import Evaluated
+from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.sim.world import World
 
 PAUSE_SECONDS_MAX, PAUSES_MIN = 900.0, 96

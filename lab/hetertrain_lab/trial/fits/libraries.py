@@ -23,7 +23,7 @@ import numpy as np
 import torch
 from torch.overrides import TorchFunctionMode
 
-from hetertrain.task.failures import code_of
+from hetertrain._task.failures import code_of
 from hetertrain_lab.trial.fits.differences import Fit
 from hetertrain_lab.trial.fits.watch import Site, Watch, is_installed
 

@@ -22,18 +22,18 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
-from hetertrain.acceptance import Finding
-from hetertrain.core.layout import matches
-from hetertrain.errors import TaskError
-from hetertrain.task import Node
-from hetertrain.task.attributes import leaves_of
-from hetertrain.task.device import forked_rng
-from hetertrain.text import printable
-from hetertrain_lab.sim.fleet_task import FleetTask
+from hetertrain._task import Node
+from hetertrain._task.attributes import leaves_of
+from hetertrain._task.device import forked_rng
+from hetertrain_core.base.acceptance import Finding
+from hetertrain_core.base.errors import TaskError
+from hetertrain_core.base.text import printable
+from hetertrain_core.learning.layout import matches
+from hetertrain_lab.sim.learning.fleet_task import FleetTask
 from hetertrain_lab.trial.fits.differences import Difference, Fit, differences
 from hetertrain_lab.trial.fits.libraries import TensorStatistics, watching
 from hetertrain_lab.trial.fits.watch import CALLS_MAX, Site, Watch
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_vehicle.trainer.trainer import Trainer
 
 BATCHES, STEPS, VALUES_MAX = 4, 2, 1 << 12
 """A test compares this many batches and steps, and up to this many values of each row."""

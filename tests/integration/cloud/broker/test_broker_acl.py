@@ -14,19 +14,19 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.errors import TransportError
-from hetertrain.identity.acl_folder import ACL_FILE, SESSIONS_FILE, AclFiles, AclFolder
-from hetertrain.identity.security import make_request, read_key
-from hetertrain.transport import mqtt
-from hetertrain.transport.reload import reload_until_confirmed
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
+from hetertrain_cloud.control.access.pki.authority import OWN_LIFETIME
 from hetertrain_cloud.control.broker import acl_access
 from hetertrain_cloud.control.broker.access import AGGREGATOR, CONTROL
 from hetertrain_cloud.control.broker.acl_access import AclAccess
 from hetertrain_cloud.control.broker.dynamic_security import RESPONSE_TOPIC
 from hetertrain_cloud.control.broker.first_files import write_broker_files
-from hetertrain_cloud.control.pki.authority import OWN_LIFETIME
+from hetertrain_core.base.errors import TransportError
+from hetertrain_core.identity.acl_folder import ACL_FILE, SESSIONS_FILE, AclFiles, AclFolder
+from hetertrain_core.identity.security import make_request, read_key
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.transport import mqtt
+from hetertrain_core.transport.brokers.reload import reload_until_confirmed
 from tests.support.cloud.control import TASK, Bench, code, say
 from tests.support.processes.production import Production, shipped_mosquitto
 from tests.support.servers.mosquitto import Mosquitto

@@ -10,11 +10,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from hetertrain.errors import TransportError
-from hetertrain.identity.security import load_or_make_key
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
+from hetertrain_cloud.control.access.pki.authority import OWN_LIFETIME
 from hetertrain_cloud.control.broker.access import CONTROL, Rights, node_rights
 from hetertrain_cloud.control.broker.dynamic_security import (
     RESPONSE_TOPIC,
@@ -22,7 +18,11 @@ from hetertrain_cloud.control.broker.dynamic_security import (
     initial_configuration,
 )
 from hetertrain_cloud.control.broker.first_files import DYNSEC_FILE, write_broker_files
-from hetertrain_cloud.control.pki.authority import OWN_LIFETIME
+from hetertrain_core.base.errors import TransportError
+from hetertrain_core.identity.security import load_or_make_key
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.transport import mqtt
 from tests.support.cloud.control import TASK, Bench, code, enrol
 from tests.support.processes.production import shipped_mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from hetertrain.transport import backoff, mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.broker.dynamic_security import initial_configuration
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.transport import backoff, mqtt
 from tests.support.processes.production import Production
 from tests.support.waiting import WAIT_SECONDS, wait_until
 

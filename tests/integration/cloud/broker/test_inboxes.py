@@ -6,19 +6,19 @@ from types import SimpleNamespace
 import pytest
 from paho.mqtt.client import topic_matches_sub
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Invitation, Mode, Need, Outcome, Verdict
-from hetertrain.core.pacing.turns import NUMBER_MAX, Turns
-from hetertrain.core.tiers import TIERS
-from hetertrain.link.upstream import Upstream
-from hetertrain.logging import silent_logger
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
-from hetertrain.wire.files import FileRequest
-from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.control.broker.acl import cloud_acl
+from hetertrain_core.aggregation.pacing.turns import NUMBER_MAX, Turns
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.link.upstream import Upstream
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.files import FileRequest
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import Invitation, Mode, Need, Outcome, Verdict
+from hetertrain_core.transport import mqtt
 from hetertrain_edge.relay.cell_inboxes import CellInboxes
 from tests.support.builders import make_state
 from tests.support.cloud.control import enrol, say

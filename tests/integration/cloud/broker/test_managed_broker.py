@@ -15,13 +15,13 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.errors import SettingsError, TransportError
-from hetertrain.identity.security import read_certificate, utc_now
-from hetertrain.transport.trial_client import TrialClient
+from hetertrain._cli.broker_check.stepwise_client import TrialClient
+from hetertrain_cloud.control.access.pki.authority import Authority, write_own
 from hetertrain_cloud.control.broker.access import CONTROL
-from hetertrain_cloud.control.pki.authority import Authority, write_own
 from hetertrain_cloud.control.settings import MANAGED_FOLDER, CloudSettings
 from hetertrain_cloud.server.mosquitto import OPTIONS, RENEWAL_SECONDS, ManagedMosquitto
+from hetertrain_core.base.errors import SettingsError, TransportError
+from hetertrain_core.identity.security import read_certificate, utc_now
 from tests.support.paths import ROOT
 from tests.support.programs import need_mosquitto
 from tests.support.servers.ports import reserve_port

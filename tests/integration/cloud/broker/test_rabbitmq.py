@@ -14,20 +14,20 @@ from pathlib import Path
 import httpx2
 import pytest
 
-from hetertrain.core.frames import pack
-from hetertrain.core.tiers import TIERS
-from hetertrain.errors import LinkError
-from hetertrain.identity.security import load_or_make_key, utc_now
-from hetertrain.ota.sandbox import weaknesses
-from hetertrain.service import first_state, node_claim
-from hetertrain.transport import mqtt, suspects
-from hetertrain.transport.dialer import Dialer
-from hetertrain.transport.endpoint import tls_context
-from hetertrain.transport.trial_client import TrialClient
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
-from hetertrain.wire.node.uplink import Uplink
-from hetertrain_cloud.control.pki.authority import OWN_LIFETIME
+from hetertrain._cli.broker_check.stepwise_client import TrialClient
+from hetertrain._sandbox.sandbox import weaknesses
+from hetertrain_cloud.control.access.pki.authority import OWN_LIFETIME
+from hetertrain_core.base.errors import LinkError
+from hetertrain_core.identity.security import load_or_make_key, utc_now
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.service import first_state, node_claim
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.transport import mqtt, suspects
+from hetertrain_core.transport.dialer import Dialer
+from hetertrain_core.transport.endpoint import tls_context
 from tests.support.processes.over_the_air import TASK, fleet_of, write_data
 from tests.support.processes.production import Production
 from tests.support.servers.rabbitmq import RabbitMq

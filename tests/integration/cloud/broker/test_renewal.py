@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.errors import CredentialError, SettingsError, TransportError
-from hetertrain.identity.certificate_watch import presented_expiry
-from hetertrain.identity.security import read_key, rewrite, utc_now
-from hetertrain.transport import backoff, mqtt
-from hetertrain.wire import topics
 from hetertrain_cloud.control.broker.first_files import write_broker_files
+from hetertrain_core.base.errors import CredentialError, SettingsError, TransportError
+from hetertrain_core.identity.certificate_watch import presented_expiry
+from hetertrain_core.identity.security import read_key, rewrite, utc_now
+from hetertrain_core.protocol import topics
+from hetertrain_core.transport import backoff, mqtt
 from tests.support.processes.production import CONFIGURATION, Production, shipped_mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
 

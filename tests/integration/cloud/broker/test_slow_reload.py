@@ -9,14 +9,14 @@ from functools import partial
 
 import pytest
 
-from hetertrain.errors import TransportError
-from hetertrain.identity.broker_renewal import reload_broker
-from hetertrain.identity.security import rewrite, utc_now
-from hetertrain.transport import reload
-from hetertrain.transport.mosquitto import Mosquitto
+from hetertrain_cloud.control.access.pki.authority import Authority, write_own
 from hetertrain_cloud.control.broker.first_files import write_broker_files
-from hetertrain_cloud.control.pki.authority import Authority, write_own
 from hetertrain_cloud.server.mosquitto import OPTIONS
+from hetertrain_core.base.errors import TransportError
+from hetertrain_core.identity.broker_renewal import reload_broker
+from hetertrain_core.identity.security import rewrite, utc_now
+from hetertrain_core.transport.brokers import reload
+from hetertrain_core.transport.brokers.mosquitto import Mosquitto
 from tests.support.paths import ROOT
 from tests.support.processes.production import shipped_mosquitto
 from tests.support.programs import need_mosquitto

@@ -16,12 +16,8 @@ from typing import Any
 import pytest
 from sqlalchemy import select
 
-from hetertrain.errors import BackupError, StoreError
-from hetertrain.identity.security import utc_now
-from hetertrain.ota.released import find_release
-from hetertrain.ota.sandbox import weaknesses
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
+from hetertrain._inference.released import find_release
+from hetertrain._sandbox.sandbox import weaknesses
 from hetertrain_cloud.cluster.lease import LEASE_SECONDS
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.shared_tables import (
@@ -33,6 +29,10 @@ from hetertrain_cloud.control.db.shared_tables import (
 )
 from hetertrain_cloud.store import bucket
 from hetertrain_cloud.store.bucket import S3Bucket, StoreSettings
+from hetertrain_core.base.errors import BackupError, StoreError
+from hetertrain_core.identity.security import utc_now
+from hetertrain_core.protocol import topics
+from hetertrain_core.transport import mqtt
 from tests.support.cloud.control import PASSWORD
 from tests.support.compat.migration import old_installation
 from tests.support.processes import commands
@@ -40,7 +40,7 @@ from tests.support.processes.over_the_air import create, write_data
 from tests.support.processes.replicas import Replicas
 from tests.support.servers.postgres import Postgres
 from tests.support.servers.seaweed import ACCESS_KEY, SECRET_KEY, Seaweed
-from tests.support.tasks.exports import EXPORTS
+from tests.support.tasks.exported.exports import EXPORTS
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.broker]

@@ -15,20 +15,21 @@ import pytest
 from anyio import to_thread
 from sqlalchemy import func, select, text, update
 
-from hetertrain.errors import CredentialError, SettingsError, TransportError
 from hetertrain_cloud.control import alerts
+from hetertrain_cloud.control.access.pki.authority import Authority
+from hetertrain_cloud.control.access.pki.shared_authority import bind, open_authority
 from hetertrain_cloud.control.api.users import GUESS_SECONDS, GUESSES_MAX
 from hetertrain_cloud.control.db.tables import AuditHead, Installation, Job, RateLimit
 from hetertrain_cloud.control.nodes.events import Event
-from hetertrain_cloud.control.pki.authority import Authority
-from hetertrain_cloud.control.pki.shared_authority import bind, open_authority
 from hetertrain_cloud.control.replicas import leader_requests, shared_limits
 from hetertrain_cloud.control.replicas.leadership import NotLeaderError
 from hetertrain_cloud.control.replicas.shared_limits import SharedLimiter
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.server import bootstrap, election
-from hetertrain_cloud.server.election import Election
-from hetertrain_cloud.server.follower import Follower, RequestDesk
+from hetertrain_cloud.server import bootstrap
+from hetertrain_cloud.server.leader import election
+from hetertrain_cloud.server.leader.election import Election
+from hetertrain_cloud.server.leader.follower import Follower, RequestDesk
+from hetertrain_core.base.errors import CredentialError, SettingsError, TransportError
 from tests.support.cloud.control import JOB, PASSWORD, Bench, code, control_plane
 from tests.support.servers.postgres import Postgres
 from tests.support.waiting import WAIT_SECONDS, wait_until

@@ -17,7 +17,7 @@ from hetertrain_cloud.control.db import engines
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import Installation
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.server.election import Election
+from hetertrain_cloud.server.leader.election import Election
 from tests.support.cloud.backups import backup_of
 from tests.support.cloud.control import JOB, code, control_plane
 from tests.support.cloud.shared_store import with_a_job

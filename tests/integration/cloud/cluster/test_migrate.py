@@ -10,14 +10,14 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from hetertrain.errors import BackupError, SettingsError, StoreError
-from hetertrain.storage.database import own_directory
 from hetertrain_cloud.cluster import member
+from hetertrain_cloud.control.bucket.opening import check_store
 from hetertrain_cloud.control.db.audit import verify
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.shared.opening import check_store
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_core.base.errors import BackupError, SettingsError, StoreError
+from hetertrain_core.storage.database import own_directory
 from tests.support.cloud.control import control_plane
 from tests.support.compat.migration import DIGEST, NAMES, PACKAGE, move, old_installation
 from tests.support.compat.stored import RELEASES

@@ -6,14 +6,14 @@ from contextlib import closing
 
 import pytest
 
-from hetertrain.errors import BackupError, CredentialError, StoreError
-from hetertrain.identity.security import utc_now
 from hetertrain_cloud.cluster import database_copy
+from hetertrain_cloud.control.access.pki.authority import Authority
+from hetertrain_cloud.control.access.pki.shared_authority import bind
+from hetertrain_cloud.control.bucket.opening import check_store
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.pki.authority import Authority
-from hetertrain_cloud.control.pki.shared_authority import bind
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.shared.opening import check_store
+from hetertrain_core.base.errors import BackupError, CredentialError, StoreError
+from hetertrain_core.identity.security import utc_now
 from tests.support.cloud.control import control_plane
 from tests.support.compat.migration import DIGEST, NAMES, PACKAGE, move
 from tests.support.processes.cluster import MemoryBucket

@@ -15,15 +15,15 @@ import httpx2
 import pytest
 from sqlalchemy import select, text
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Assignment, NodeState
-from hetertrain.errors import CredentialError, SettingsError
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import Installation, NodeEvent
-from hetertrain_cloud.operator.login import NOT_READY
+from hetertrain_cloud.operator.access.login import NOT_READY
+from hetertrain_core.base.errors import CredentialError, SettingsError
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import Assignment, NodeState
+from hetertrain_core.transport import mqtt
 from tests.support.cloud.control import JOB
 from tests.support.processes.commands import Forked
 from tests.support.processes.replicas import Replicas

@@ -12,20 +12,20 @@ from safetensors.numpy import load, save
 from sqlalchemy import func, select, update
 from sqlalchemy.exc import OperationalError
 
-from hetertrain.core.results.evaluation import Result, summarise
-from hetertrain.errors import SettingsError, StoreError
 from hetertrain_cloud.cluster import handover, member
 from hetertrain_cloud.cluster.lease import LeaseError, take_lease
 from hetertrain_cloud.cluster.publisher import MIRRORED, models_in
+from hetertrain_cloud.control.bucket.history import SharedHistory
+from hetertrain_cloud.control.bucket.opening import check_store
 from hetertrain_cloud.control.db.shared_tables import HISTORY, RetiredFolder
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.shared.history import SharedHistory
-from hetertrain_cloud.control.shared.opening import check_store
 from hetertrain_cloud.store import history
 from hetertrain_cloud.store.history import ALL, JobHistory, add_metrics, add_row
+from hetertrain_core.base.errors import SettingsError, StoreError
+from hetertrain_core.evaluation.evaluation import Result, summarise
 from tests.support.builders import make_status
 from tests.support.cloud.control import JOB, code
-from tests.support.cloud.job_driver import make_versions
+from tests.support.cloud.jobs.job_driver import make_versions
 from tests.support.cloud.shared_store import with_a_job
 from tests.support.servers.postgres import num_waiting
 
@@ -313,7 +313,7 @@ def test_the_cache_keeps_its_bound_but_for_what_was_just_used(cluster, monkeypat
         return len(list(cluster.objects.cache.directory.glob("*/*")))
 
     assert [upload(bytes([n]) * 10) for n in range(4)] == [1, 2, 3, 4]
-    monkeypatch.setattr("hetertrain_cloud.control.shared.cache.IN_USE_SECONDS", -1.0)
+    monkeypatch.setattr("hetertrain_cloud.control.bucket.cache.IN_USE_SECONDS", -1.0)
     assert upload(b"x" * 10) == 2
 
 

@@ -7,16 +7,16 @@ from dataclasses import replace
 
 import pytest
 
-from hetertrain.identity.security import utc_now
 from hetertrain_cloud.cluster import handover, member, outbox
 from hetertrain_cloud.cluster.lease import take_lease
 from hetertrain_cloud.cluster.migrate import migrate
 from hetertrain_cloud.cluster.publisher import Publisher
+from hetertrain_cloud.control.bucket.cache import Cache
+from hetertrain_cloud.control.bucket.objects import Objects
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.shared.cache import Cache
-from hetertrain_cloud.control.shared.objects import Objects
-from hetertrain_cloud.store.privacy_record import plan_of
+from hetertrain_cloud.store.records.privacy_record import plan_of
+from hetertrain_core.identity.security import utc_now
 from tests.support.cloud.asked_fleet import NUM_VEHICLES, PATH, Fleet, is_near
 from tests.support.cloud.control import control_plane
 from tests.support.processes.cluster import Cluster, MemoryBucket

@@ -13,11 +13,11 @@ import pytest
 from hetertrain_cloud.aggregator.refusals import RefusalLog
 from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.control.db.tables import Job, Node
-from hetertrain_cloud.control.training import jobs
+from hetertrain_cloud.control.jobs import jobs
 from hetertrain_cloud.store.history import open_store
 from tests.support.builders import make_state, make_update, refusal
 from tests.support.cloud.control import JOB, Bench, control_plane
-from tests.support.cloud.job_driver import LAYOUT, make_versions, start
+from tests.support.cloud.jobs.job_driver import LAYOUT, make_versions, start
 
 pytestmark = pytest.mark.usefixtures("route")
 

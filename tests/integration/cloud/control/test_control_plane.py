@@ -14,10 +14,10 @@ from alembic.migration import MigrationContext
 from sqlalchemy import func, select, text
 from sqlalchemy.exc import DatabaseError
 
-from hetertrain.core.messages import NodeState
 from hetertrain_cloud.control.db import audit
 from hetertrain_cloud.control.db.tables import Sample, Table
 from hetertrain_cloud.control.upkeep import history
+from hetertrain_core.protocol.messages import NodeState
 from tests.support.builders import make_status
 from tests.support.cloud.control import JOB, PASSWORD, Bench, code, say
 from tests.support.paths import ROOT

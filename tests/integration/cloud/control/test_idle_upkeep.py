@@ -10,13 +10,13 @@ from types import SimpleNamespace
 import pytest
 
 import hetertrain_cloud
-from hetertrain.core.messages import Assignment
-from hetertrain.wire import topics
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.upkeep.ledger import Ledger
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
-from hetertrain_cloud.server.inventories import REPEAT_SECONDS, Inventories
-from hetertrain_cloud.server.orders import Orders
+from hetertrain_cloud.server.leader.inventories import REPEAT_SECONDS, Inventories
+from hetertrain_cloud.server.leader.orders import Orders
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.messages import Assignment
 from tests.support.builders import make_state
 from tests.support.cloud.control import JOB, Bench, enrol, say
 from tests.support.cloud.depot import relay

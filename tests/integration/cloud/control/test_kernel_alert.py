@@ -2,14 +2,14 @@
 
 import pytest
 
-from hetertrain.identity.security import utc_now
-from hetertrain.ota import sandbox
+from hetertrain._sandbox import sandbox
+from hetertrain_cloud.control.access.pki.authority import write_own
+from hetertrain_cloud.control.access.pki.shared_authority import open_authority
 from hetertrain_cloud.control.alerts import alerts
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.pki.authority import write_own
-from hetertrain_cloud.control.pki.shared_authority import open_authority
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.server.service import ControlService
+from hetertrain_core.identity.security import utc_now
 from tests.support.cloud.control import JOB
 
 

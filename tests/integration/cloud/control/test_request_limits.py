@@ -11,15 +11,15 @@ from contextlib import contextmanager, suppress
 import pytest
 import uvicorn
 
-from hetertrain.config import read_toml
-from hetertrain.errors import SettingsError
-from hetertrain.identity.control import json_request
-from hetertrain.transport import http_server
+from hetertrain_cloud import http_server
+from hetertrain_cloud.control.access.pki.authority import write_server
 from hetertrain_cloud.control.api import guard
-from hetertrain_cloud.control.pki.authority import write_server
+from hetertrain_cloud.control.jobs import jobs
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.training import jobs
 from hetertrain_cloud.server.service import configure_server
+from hetertrain_core.base.config import read_toml
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.identity.control import json_request
 from tests.support.cloud.control import TASK, code
 from tests.support.waiting import WAIT_SECONDS
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from pydantic import SecretStr
 
+from hetertrain_cloud.control.jobs.jobs import JobSpecification
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.training.jobs import JobSpecification
 from tests.support.cloud.control import Bench, control_plane
 
 SETTINGS = CloudSettings(

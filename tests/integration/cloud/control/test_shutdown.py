@@ -9,11 +9,11 @@ from contextlib import asynccontextmanager
 import pytest
 from fastapi import FastAPI, WebSocket
 
-from hetertrain.identity.security import utc_now
-from hetertrain.transport.http_limits import HEAD_BYTES_MAX
-from hetertrain_cloud.control.pki.authority import write_server
+from hetertrain_cloud.control.access.pki.authority import write_server
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.server import service
+from hetertrain_core.identity.security import utc_now
+from hetertrain_core.transport.http.http_limits import HEAD_BYTES_MAX
 from tests.support.waiting import WAIT_SECONDS
 
 UPGRADE = (

@@ -11,11 +11,11 @@ from fastapi.testclient import TestClient
 from httpx2 import Response
 from sqlalchemy import select
 
-from hetertrain_cloud.control import users
+from hetertrain_cloud.control.access import users
+from hetertrain_cloud.control.access.pki.authority import write_server
 from hetertrain_cloud.control.api.users import LOGINS_PER_MINUTE
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import AuditHead, Session, Token, User
-from hetertrain_cloud.control.pki.authority import write_server
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.server.service import configure_server, now
 from tests.support.cloud.control import JOB, PASSWORD, Bench, code, control_plane

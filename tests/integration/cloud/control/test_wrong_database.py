@@ -8,8 +8,8 @@ import os
 import pytest
 
 from hetertrain_cloud.backup.create import back_up
+from hetertrain_cloud.control.jobs import jobs
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.training import jobs
 from tests.support.cloud.control import control_plane
 
 

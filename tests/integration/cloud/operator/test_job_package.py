@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.cli import main
-from hetertrain_cloud.operator.publishers import Keys
+from hetertrain._cli import main
+from hetertrain_cloud.operator.releases.publishers import Keys
 
 COMMAND = "job package fuel {} --task fuel --output dist"
 

@@ -5,9 +5,9 @@ from urllib.parse import unquote
 
 import pytest
 
-from hetertrain.errors import ControlError
 from hetertrain_cloud.console.screens import compare, job, nodes
 from hetertrain_cloud.operator.commands import COMMANDS
+from hetertrain_core.base.errors import ControlError
 from tests.support.cloud.console import visit
 from tests.support.cloud.control import JOB, PASSWORD, code
 

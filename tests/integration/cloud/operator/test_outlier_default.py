@@ -4,7 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from hetertrain.cli import main
+from hetertrain._cli import main
 from hetertrain_cloud.operator import calls
 from tests.support.cloud.clients import api_client
 from tests.support.cloud.control import TASK, control_plane

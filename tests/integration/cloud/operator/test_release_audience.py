@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from hetertrain_cloud.control.ota import releases
+from hetertrain_cloud.control.releases import releases
 from tests.support.cloud.control import JOB, enrol
 from tests.support.cloud.releases import PATH, create, keep_versions, run, weights_only
 

@@ -10,12 +10,12 @@ from contextlib import nullcontext
 import numpy as np
 import pytest
 
-from hetertrain.cli import main
-from hetertrain.errors import SettingsError
-from hetertrain.privacy.estimates import estimate
-from hetertrain.privacy.statistics import Column, Definition, answer_vector
+from hetertrain._cli import main
+from hetertrain_cloud.decisions.private_estimates import estimate
 from hetertrain_cloud.operator import calls
-from hetertrain_cloud.operator.scaling import scaling_parameters
+from hetertrain_cloud.operator.jobs.scaling import scaling_parameters
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.privacy.statistics import Column, Definition, answer_vector
 from tests.support.cloud.clients import stub_client
 from tests.support.paths import ROOT
 
@@ -98,7 +98,7 @@ def test_the_documented_task_is_tried_and_released_with_the_scaling(tmp_path, mo
     import onnxruntime
     from safetensors.numpy import load_file
 
-    from hetertrain.ota.task_process import INITIAL_MODEL, export_task, try_task
+    from hetertrain._sandbox.task_process import INITIAL_MODEL, export_task, try_task
 
     (documented,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     (code := tmp_path / "code").mkdir()

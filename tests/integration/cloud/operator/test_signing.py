@@ -8,16 +8,16 @@ import time
 
 import pytest
 
-from hetertrain.errors import CredentialError, SettingsError
-from hetertrain.ota.packages import public_bytes
 from hetertrain_cloud.control.db.tables import Release
-from hetertrain_cloud.control.ota import facts
+from hetertrain_cloud.control.releases.create import facts
 from hetertrain_cloud.control.upkeep.release_files import export_next
-from hetertrain_cloud.operator.login import AUTHORITY_VARIABLE
-from hetertrain_cloud.operator.publisher_commands import create_at_login
-from hetertrain_cloud.operator.publishers import Keys
+from hetertrain_cloud.operator.access.login import AUTHORITY_VARIABLE
+from hetertrain_cloud.operator.releases.publisher_commands import create_at_login
+from hetertrain_cloud.operator.releases.publishers import Keys
 from hetertrain_cloud.operator.transport import Client
-from hetertrain_lab.sim.hostile.keys import AUTHORITY, certificate_pem
+from hetertrain_core.base.errors import CredentialError, SettingsError
+from hetertrain_core.releases.packages.packages import public_bytes
+from hetertrain_lab.sim.stories.hostile.keys import AUTHORITY, certificate_pem
 from tests.support.cloud.releases import client, create, run, sign, weights_only
 
 __all__ = ["client", "run", "weights_only"]
@@ -91,7 +91,7 @@ def test_a_revoked_publishers_signature_vouches_for_nothing(run, alter, keys, tm
 def test_a_wrong_clock_blocks_no_later_release(bench, run, alter, monkeypatch):
     now = bench.clock.now().timestamp()
     clock = argparse.Namespace(**vars(time) | {"time": lambda: now})
-    monkeypatch.setattr("hetertrain_cloud.operator.release_signatures.time", clock)
+    monkeypatch.setattr("hetertrain_cloud.operator.releases.release_signatures.time", clock)
     bench.clock.move(days=9)
     assert "in the future" in run("release create fleet").err
     run("release rollback fleet-1 clock")
@@ -169,7 +169,7 @@ def test_the_clouds_parameters_do_not_choose_the_hub_files_to_sign(run, tmp_path
 
     job = {"specification": {"parameters": {"backbone": "evil/net", "width": 3}, "package": "a"}}
     monkeypatch.setattr(Client, "send", lambda _, request: request.parse(job))
-    monkeypatch.setattr("hetertrain_cloud.operator.task_package.fetch_hub_files", fetch)
+    monkeypatch.setattr("hetertrain_cloud.operator.jobs.task_package.fetch_hub_files", fetch)
     (task := tmp_path / "task.py").write_text("RATE = 1\n")
     said = run(f"job change fleet --task {task} --hub-files --set head=mine").err
     assert "without the job's backbone" in said

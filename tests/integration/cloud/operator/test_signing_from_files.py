@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.core.messages import ReleaseState
-from hetertrain.errors import CredentialError
-from hetertrain.ota.record import after_heartbeat
 from hetertrain_cloud.control.db.tables import Release
-from hetertrain_cloud.control.ota import verdicts
+from hetertrain_cloud.control.releases import verdicts
 from hetertrain_cloud.control.upkeep.release_files import export_next
 from hetertrain_cloud.operator import calls
-from hetertrain_cloud.operator.publishers import Keys
+from hetertrain_cloud.operator.releases.publishers import Keys
+from hetertrain_core.base.errors import CredentialError
+from hetertrain_core.protocol.messages import ReleaseState
+from hetertrain_core.releases.record import after_heartbeat
 from tests.support.cloud.releases import PATH, client, create, run, weights_only
 
 __all__ = ["client", "run", "weights_only"]

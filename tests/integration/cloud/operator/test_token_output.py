@@ -2,7 +2,7 @@
 
 import pytest
 
-from hetertrain.errors import SettingsError
+from hetertrain_core.base.errors import SettingsError
 
 CREATE = [("token create", "reports", "--scope", "jobs:read"), ("enrolment-token create",)]
 
@@ -10,7 +10,7 @@ CREATE = [("token create", "reports", "--scope", "jobs:read"), ("enrolment-token
 @pytest.fixture(autouse=True)
 def unchecked(monkeypatch):
     """This operator has no login file, whose authority an enrolment token is compared with."""
-    target = "hetertrain_cloud.operator.enrolment_token.checked_token"
+    target = "hetertrain_cloud.operator.access.enrolment_token.checked_token"
     monkeypatch.setattr(target, lambda _client, made: made)
 
 

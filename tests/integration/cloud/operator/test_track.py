@@ -8,9 +8,9 @@ import mlflow
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from hetertrain_cloud.console.list_screen import Table
 from hetertrain_cloud.console.screens import compare
-from hetertrain_cloud.operator.tracking import MlflowTracker, TensorBoardTracker, follow
+from hetertrain_cloud.console.widgets.list_screen import Table
+from hetertrain_cloud.operator.jobs.tracking import MlflowTracker, TensorBoardTracker, follow
 from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.store.checkpoints import metadata_of
 from hetertrain_lab.driving import LEARNING_RATE

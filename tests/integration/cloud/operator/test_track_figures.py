@@ -12,10 +12,15 @@ from pydantic import BaseModel, SecretStr
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from tensorboard.plugins.hparams import metadata
 
-from hetertrain.errors import ControlError, SettingsError
-from hetertrain_cloud.operator import tracking
-from hetertrain_cloud.operator.tracking import MlflowTracker, TensorBoardTracker, follow, run_track
-from tests.support.cloud.tracking import AT, Api, curve
+from hetertrain_cloud.operator.jobs import tracking
+from hetertrain_cloud.operator.jobs.tracking import (
+    MlflowTracker,
+    TensorBoardTracker,
+    follow,
+    run_track,
+)
+from hetertrain_core.base.errors import ControlError, SettingsError
+from tests.support.cloud.jobs.tracking import AT, Api, curve
 
 pytestmark = pytest.mark.slow
 

@@ -7,8 +7,8 @@ import ssl
 import subprocess
 from pathlib import Path
 
-from hetertrain.identity.security import utc_now
-from hetertrain_cloud.control.pki.authority import Authority, write_server
+from hetertrain_cloud.control.access.pki.authority import Authority, write_server
+from hetertrain_core.identity.security import utc_now
 from tests.support.programs import install
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until

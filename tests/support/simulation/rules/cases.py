@@ -9,12 +9,12 @@ from statistics import geometric_mean
 
 from structlog.testing import capture_logs
 
-from hetertrain.core.recipe import DAY
-from hetertrain.errors import TrainError
+from hetertrain_bench.learning.month.run import TASKS
+from hetertrain_bench.learning.stability.fleets import FLEETS, Fleet
+from hetertrain_bench.scale import offline
 from hetertrain_cloud.forecast.schedule import Schedule
-from hetertrain_lab.bench.learning.month_run import TASKS
-from hetertrain_lab.bench.learning.stability_fleets import FLEETS, Fleet
-from hetertrain_lab.bench.scale import offline
+from hetertrain_core.base.errors import TrainError
+from hetertrain_core.learning.recipe import DAY
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 from tests.support.simulation import faults
 from tests.support.simulation.rules.switches import numbers
@@ -29,8 +29,8 @@ FIGURES = {
 POINTS = 8
 """The mean error over a run is the geometric mean at about this many evenly spaced times."""
 _OWN, _TESTS = f"{__package__}.tasks", "tests.support.tasks"
-_IMAGES = "hetertrain_lab.bench.learning.race.task:ImagesTask"
-_RESNET = "hetertrain_lab.bench.pretrained.resnet:FashionResNet"
+_IMAGES = "hetertrain_bench.learning.race.task:ImagesTask"
+_RESNET = "hetertrain_bench.pretrained.resnet:FashionResNet"
 
 
 @dataclass(frozen=True)

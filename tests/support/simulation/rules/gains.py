@@ -12,7 +12,7 @@ from tests.support.simulation.rules.cases import CASES, COSTLY
 
 GAIN_MIN = 1.02
 """A rule pays if its figure is at least this many times as high without it."""
-_SOURCES = "shared/hetertrain/core", "vehicle/hetertrain_vehicle/training", Path(__file__).parent
+_SOURCES = "shared/hetertrain_core", "vehicle/hetertrain_vehicle/trainer", Path(__file__).parent
 
 
 class Runs:

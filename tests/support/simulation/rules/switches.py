@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from textwrap import dedent
 from types import CodeType
 
-from hetertrain.core.recipe import RECIPE
+from hetertrain_core.learning.recipe import RECIPE
 
 
 def numbers(part, **values):

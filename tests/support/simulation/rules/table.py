@@ -4,21 +4,21 @@ from contextlib import ExitStack, contextmanager
 from math import inf
 from typing import NamedTuple
 
-from hetertrain.core import algorithm
-from hetertrain.core.aggregation import bound, fleet_step, momentum, update
-from hetertrain.core.aggregation.chain_shares import ChainShares
-from hetertrain.core.aggregation.local_merge import LocalMerge
-from hetertrain.core.aggregation.statistics import FleetStatistics
-from hetertrain.core.batch_norm import evidence
-from hetertrain.core.batch_norm.panel import Panel
-from hetertrain.core.batch_norm.watch import Watch
-from hetertrain.core.node.ballot import Ballot
-from hetertrain.core.node.large_values import LargeValues
-from hetertrain.core.node.moment_share import MomentShare
-from hetertrain.core.pacing.turns import Turns
-from hetertrain_vehicle.training.classes import cross_entropy
-from hetertrain_vehicle.training.classes.offset import ClassOffset
-from hetertrain_vehicle.training.second_moment import SharedMoment
+from hetertrain_cloud.aggregator.merge.chain_shares import ChainShares
+from hetertrain_cloud.decisions.batch_norm_watch import Watch
+from hetertrain_cloud.decisions.report_panel import Panel
+from hetertrain_core.aggregation import bound, fleet_step, momentum, update
+from hetertrain_core.aggregation.moment_share import MomentShare
+from hetertrain_core.aggregation.pacing.turns import Turns
+from hetertrain_core.aggregation.statistics import FleetStatistics
+from hetertrain_core.learning import algorithm
+from hetertrain_core.learning.batch_norm import evidence
+from hetertrain_edge.updates.local_merge import LocalMerge
+from hetertrain_vehicle.trainer.classes import cross_entropy
+from hetertrain_vehicle.trainer.classes.offset import ClassOffset
+from hetertrain_vehicle.trainer.optimizer.second_moment import SharedMoment
+from hetertrain_vehicle.worker.ballot import Ballot
+from hetertrain_vehicle.worker.large_values import LargeValues
 from tests.support.simulation.rules.switches import edit, numbers
 
 

@@ -5,14 +5,14 @@ from functools import cache
 import torch
 from torch import nn
 
-from hetertrain_lab.bench.learning.stability_data import PIXELS
-from hetertrain_lab.bench.learning.stability_tasks import RecipeTask
+from hetertrain_bench.learning.stability.data import PIXELS
+from hetertrain_bench.learning.stability.tasks import RecipeTask
 from hetertrain_lab.built_in import arrived
 from hetertrain_lab.digits import NUM_DIGITS
 from hetertrain_lab.driving import shuffled_batches
-from tests.support.tasks.faulty_cars import FaultyCars
+from tests.support.tasks.faulty.faulty_cars import FaultyCars
+from tests.support.tasks.faulty.skewed_cars import CLASSES, SkewedCars, rows
 from tests.support.tasks.ordinary_models import INPUTS, FewExamples, Loads
-from tests.support.tasks.skewed_cars import CLASSES, SkewedCars, rows
 
 
 class WideAdam(RecipeTask):

@@ -12,17 +12,17 @@ from types import FunctionType, ModuleType
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.new_version import NewVersion
-from hetertrain.core.aggregation.update import Contribution
-from hetertrain.core.frames import pack
-from hetertrain.identity import security
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.transfer import Sender
 from hetertrain_cloud.aggregator.driver import LAG_COUNTED_MAX
-from hetertrain_cloud.control.pki.authority import Authority
+from hetertrain_cloud.control.access.pki.authority import Authority
+from hetertrain_cloud.store.new_version import NewVersion
+from hetertrain_core.aggregation.update import Contribution
+from hetertrain_core.identity import security
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.transfer import Sender
+from hetertrain_core.transport import mqtt
 from tests.support.builders import make_state, make_update
-from tests.support.cloud.job_driver import LAYOUT, start
+from tests.support.cloud.jobs.job_driver import LAYOUT, start
 from tests.support.nodes.gateway import Gateway
 from tests.support.nodes.signers import NOW, signer
 

@@ -6,25 +6,25 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
-from hetertrain.core.results.evaluation import Result
-from hetertrain.errors import SettingsError
-from hetertrain.logging import silent_logger
-from hetertrain.wire.evaluation import EvaluationReport
-from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.aggregator.code_change import CodeChange
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.aggregator.replay import replay
-from hetertrain_cloud.control.training.doubts import release_doubts
-from hetertrain_cloud.control.training.job_code import misfit
-from hetertrain_cloud.control.training.models import best, model_file, order_rollback
+from hetertrain_cloud.control.jobs.doubts import release_doubts
+from hetertrain_cloud.control.jobs.job_code import misfit
+from hetertrain_cloud.control.jobs.models import best, model_file, order_rollback
 from hetertrain_cloud.evaluation.files import Subject
 from hetertrain_cloud.evaluation.job import EvaluationSetup
-from hetertrain_cloud.options import JobOptions
-from hetertrain_cloud.store.code_record import code_at
+from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.records.code_record import code_at
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.evaluation.evaluation import Result
+from hetertrain_core.evaluation.messages import EvaluationReport
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.learning.policy import SYNC_PRESETS, WeightPolicy
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.protocol.model import Checkpoint
 from tests.support.builders import SIZE, SilentLink, make_update
 
 SHAPES = {"a": 2, "b": SIZE - 2}

@@ -11,17 +11,6 @@ from queue import SimpleQueue
 
 import pytest
 
-from hetertrain.core.frames import pack
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.tiers import TIERS
-from hetertrain.errors import SettingsError
-from hetertrain.logging import configure, get_logger
-from hetertrain.storage.database import PAGE_BYTES
-from hetertrain.storage.store import FILE
-from hetertrain.storage.writer import Lane, WriterThreads
-from hetertrain.transport import mqtt
-from hetertrain.wire.model_content import VersionFloor
-from hetertrain.wire.node.uplink import Uplink
 from hetertrain_cloud.aggregator.driver import VERSIONS_AHEAD_MAX
 from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.aggregator.run_id import run_id_at
@@ -32,8 +21,19 @@ from hetertrain_cloud.store.checkpoints import (
     write_model,
 )
 from hetertrain_cloud.store.history import NEWEST_FILE, JobHistory
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.base.logging import configure, get_logger
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.protocol.exchanges.model_content import VersionFloor
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.storage.database import PAGE_BYTES
+from hetertrain_core.storage.store import FILE
+from hetertrain_core.storage.writer import Lane, WriterThreads
+from hetertrain_core.transport import mqtt
 from tests.support.builders import SlowDisk, make_state, make_update
-from tests.support.cloud.job_driver import LAYOUT, NOW, TENSORS, make_versions, start
+from tests.support.cloud.jobs.job_driver import LAYOUT, NOW, TENSORS, make_versions, start
 from tests.support.waiting import WAIT_SECONDS
 
 YEAR = 365 * 86_400.0

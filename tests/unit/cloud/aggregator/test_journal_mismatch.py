@@ -7,13 +7,13 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from hetertrain.core import aggregator
-from hetertrain.core.strategies import AUTO, FEDAVG, StrategyConfig
-from hetertrain.storage.store import FILE
+from hetertrain_cloud.aggregator.merge import aggregator
 from hetertrain_cloud.aggregator.run_id import run_id_at
 from hetertrain_cloud.control.alerts.jobs import mismatch_alerts
 from hetertrain_cloud.store.history import JobHistory
-from tests.support.cloud.job_driver import NOW, make_versions, start
+from hetertrain_core.learning.strategies import AUTO, FEDAVG, StrategyConfig
+from hetertrain_core.storage.store import FILE
+from tests.support.cloud.jobs.job_driver import NOW, make_versions, start
 
 RUN = run_id_at(NOW, 0)
 STARTED = datetime.fromtimestamp(1e9, UTC)

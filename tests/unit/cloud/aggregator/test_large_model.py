@@ -6,24 +6,24 @@ from dataclasses import replace
 
 import numpy as np
 
-from hetertrain import codec
-from hetertrain.codec.payload import SCALED_VERSION
-from hetertrain.core.aggregation.fleet_step import Apart
-from hetertrain.core.aggregation.server_step import ServerOptimizer
-from hetertrain.core.aggregation.update import Partial, cut
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.policy import SYNC_PRESETS, Statistics, WeightPolicy
-from hetertrain.core.strategies import AUTO, StrategyConfig
-from hetertrain.logging import silent_logger
-from hetertrain.storage import spill
-from hetertrain.storage.spill import Spill
-from hetertrain.wire.server import broadcast
-from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.aggregator.journal import new_machine
 from hetertrain_cloud.evaluation.job import EvaluationSetup
-from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.schemas.options.job_options import JobOptions
+from hetertrain_core import codec
+from hetertrain_core.aggregation.fleet_step import Apart
+from hetertrain_core.aggregation.server_step import ServerOptimizer
+from hetertrain_core.aggregation.update import Partial, cut
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.codec.payload import SCALED_VERSION
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.learning.policy import SYNC_PRESETS, Statistics, WeightPolicy
+from hetertrain_core.learning.strategies import AUTO, StrategyConfig
+from hetertrain_core.link.downlink import broadcast
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.storage import spill
+from hetertrain_core.storage.spill import Spill
 from tests.support.builders import SilentLink, make_state, make_update
 
 SIZE = 1 << 19

@@ -11,18 +11,18 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hetertrain import codec
-from hetertrain.codec import payload
-from hetertrain.core.frames import HEAD, pack, unpack
-from hetertrain.core.messages import Chunk, Outcome
-from hetertrain.core.model import Checkpoint, Model
-from hetertrain.errors import StoreError
-from hetertrain.storage.inbox import LARGE_BYTES, Inbox
-from hetertrain.storage.store import Store
-from hetertrain.wire import topics
-from hetertrain.wire.events import FrameRefused
-from hetertrain.wire.server.downlink import LARGE_CHUNK_BYTES, Downlink
-from hetertrain.wire.transfer import Sender, missing_chunks
+from hetertrain_core import codec
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.codec import payload
+from hetertrain_core.link.downlink.downlink import LARGE_CHUNK_BYTES, Downlink
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import HEAD, pack, unpack
+from hetertrain_core.protocol.link_events import FrameRefused
+from hetertrain_core.protocol.messages import Chunk, Outcome
+from hetertrain_core.protocol.model import Checkpoint, Model
+from hetertrain_core.protocol.transfer import Sender, missing_chunks
+from hetertrain_core.storage.inbox import LARGE_BYTES, Inbox
+from hetertrain_core.storage.store import Store
 from tests.support.builders import make_aggregator, make_checkpoint, make_update
 from tests.support.nodes.conversation import CONFIG, STATE, content_of, heard
 

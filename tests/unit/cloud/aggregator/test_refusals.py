@@ -9,20 +9,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hetertrain import codec
-from hetertrain.core.aggregation.update import DELTA_MAX
-from hetertrain.core.frames import pack
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.messages import Begin, Chunk, NodeState, Outcome, Reason, Update
-from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS
-from hetertrain.link.cell import Refusal
-from hetertrain.logging import silent_logger
-from hetertrain.storage.store import WAIT_SECONDS
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.events import FrameRefused, Outgoing
-from hetertrain.wire.server.downlink import Downlink
-from hetertrain.wire.transfer import content_digest
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.aggregator.refusals import (
     DETAIL_CHARACTERS_MAX,
@@ -32,6 +18,20 @@ from hetertrain_cloud.aggregator.refusals import (
 )
 from hetertrain_cloud.store.history import ALL, JobHistory, open_store
 from hetertrain_cloud.text.refusal_help import EXPLANATIONS
+from hetertrain_core import codec
+from hetertrain_core.aggregation.update import DELTA_MAX
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.learning.policy import SYNC_PRESETS, WEIGHT_PRESETS
+from hetertrain_core.link.cell import Refusal
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.link_events import FrameRefused, Outgoing
+from hetertrain_core.protocol.messages import Begin, Chunk, NodeState, Outcome, Reason, Update
+from hetertrain_core.protocol.transfer import content_digest
+from hetertrain_core.storage.store import WAIT_SECONDS
+from hetertrain_core.transport import mqtt
 from tests.support.builders import SIZE, make_aggregator, make_checkpoint, make_update, refusal
 from tests.support.paths import ROOT
 

@@ -5,15 +5,15 @@ import math
 import numpy as np
 import pytest
 
-from hetertrain.key_holder.holder import KeyHolder, Limits
-from hetertrain.privacy.learning import is_clipped_sum
-from hetertrain.privacy.plan import LEVELS
-from hetertrain.storage.ledger import MemoryLedger
-from hetertrain.storage.store import FILE, Store
 from hetertrain_cloud.aggregator.private.batches import Batches
 from hetertrain_cloud.aggregator.private.journal import ClosedBatch
 from hetertrain_cloud.aggregator.private.spoilers import Spoilers
-from hetertrain_cloud.privacy_options import PrivacyOptions
+from hetertrain_cloud.key_holder.holder import KeyHolder, Limits
+from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions
+from hetertrain_core.privacy.learning import is_clipped_sum
+from hetertrain_core.privacy.plan import LEVELS
+from hetertrain_core.storage.ledger import MemoryLedger
+from hetertrain_core.storage.store import FILE, Store
 
 
 def terms_of(size, **privacy):

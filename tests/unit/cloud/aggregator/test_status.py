@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 from safetensors.numpy import save_file
 
-from hetertrain.core.model import Checkpoint, Model
-from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
-from hetertrain.transport import mqtt
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
+from hetertrain_core.learning.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
+from hetertrain_core.protocol.model import Checkpoint, Model
+from hetertrain_core.transport import mqtt
 from hetertrain_edge.service import EdgeService, EdgeSettings
 from tests.support.nodes.signatures import check
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from pydantic import ValidationError
 
-from hetertrain.errors import SettingsError
-from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.cluster.fenced_link import GIVE_UP_SECONDS, HOLD_SECONDS, FencedLink
 from hetertrain_cloud.cluster.lease import LEASE_SECONDS, LeaseError
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.store import bucket
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.protocol.link_events import Outgoing
 
 
 class Scene:

@@ -6,10 +6,8 @@ from dataclasses import asdict
 
 import pytest
 
-from hetertrain.core.results.evaluation import Result
-from hetertrain.ota.lifecycle import Phase
 from hetertrain_cloud.client.parsing import parse
-from hetertrain_cloud.console import field_card, group_table, quality
+from hetertrain_cloud.console.cards import group_table, production_card, quality
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.screens import (
     alerts,
@@ -23,17 +21,19 @@ from hetertrain_cloud.console.screens import (
 from hetertrain_cloud.console.view import Screen
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, first_sentence, raised
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
+from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from hetertrain_cloud.schemas.nodes import Happening
 from hetertrain_cloud.schemas.releases import ReleaseShown
 from hetertrain_cloud.schemas.system import AlertShown
 from hetertrain_cloud.schemas.versions import Group
-from hetertrain_cloud.store.code_record import CODES_NOTE
+from hetertrain_cloud.store.records.code_record import CODES_NOTE
 from hetertrain_cloud.text.figure_text import number
+from hetertrain_core.evaluation.evaluation import Result
 from tests.support.builders import note_metrics, note_results, note_text, note_version
 from tests.support.cloud.console import cells_of, text_of, visit
 from tests.support.cloud.control import TASK, control_plane, enrol, say
-from tests.support.cloud.job_arguments import UNEVALUATED
+from tests.support.cloud.jobs.job_arguments import UNEVALUATED
 
 MARKED = {"name": "fleet", "best": 2, "released": [1]}
 
@@ -277,6 +277,6 @@ def test_a_job_that_was_stopped_on_purpose_is_no_error(bench, order):
 @pytest.mark.parametrize("state", Phase)
 def test_a_release_without_a_field_error_says_so_in_every_state(state):
     release = {"state": state, "field": {"vehicles": 0, "state": "unknown"}}
-    assert field_card.absence(parse(ReleaseShown, release), has_history=False)[0].startswith(
+    assert production_card.absence(parse(ReleaseShown, release), has_history=False)[0].startswith(
         ("No figure", "No longer monitored")
     )

@@ -12,12 +12,12 @@ from nicegui import Client, ui
 from starlette.requests import Request
 
 from hetertrain_cloud.client import routes
-from hetertrain_cloud.console import bulk
-from hetertrain_cloud.console.bulk import ChosenNodes
 from hetertrain_cloud.console.client import ApiClient
-from hetertrain_cloud.console.list_screen import List
 from hetertrain_cloud.console.screens.nodes import COLUMNS, FILTERS, SCREEN
 from hetertrain_cloud.console.view import View
+from hetertrain_cloud.console.widgets import bulk
+from hetertrain_cloud.console.widgets.bulk import ChosenNodes
+from hetertrain_cloud.console.widgets.list_screen import List
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
 from hetertrain_cloud.control.broker.dynamic_security import DynamicSecurity
 from tests.support.cloud.control import PASSWORD, control_plane, enrol

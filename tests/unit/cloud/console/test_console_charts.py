@@ -8,14 +8,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hetertrain_cloud.client.parsing import parse
-from hetertrain_cloud.console import charts, quality
+from hetertrain_cloud.console.cards import quality
 from hetertrain_cloud.console.screens import job
+from hetertrain_cloud.console.widgets import charts
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from tests.support.builders import note_metrics, note_version
 from tests.support.cloud.console import visit
 from tests.support.cloud.control import JOB, control_plane
-from tests.support.cloud.job_arguments import UNEVALUATED
+from tests.support.cloud.jobs.job_arguments import UNEVALUATED
 from tests.support.cloud.rollouts import Cloud
 
 ERRORS = (88.0, 31.0, 14.2, 13.4, 12.91, 12.8, 12.7, 12.62)

@@ -12,7 +12,7 @@ from nicegui.element import Element
 
 from hetertrain_cloud.console import connection
 from hetertrain_cloud.console.connection import Connection
-from hetertrain_cloud.console.elements import Region, button, tag
+from hetertrain_cloud.console.widgets.elements import Region, button, tag
 
 
 @pytest.fixture

@@ -4,21 +4,21 @@ import json
 
 import pytest
 
-from hetertrain.core.results.evaluation import Result, summarise
 from hetertrain_cloud.client.parsing import parse
-from hetertrain_cloud.console import evaluations
+from hetertrain_cloud.console.cards import evaluations
 from hetertrain_cloud.console.screens import compare, job, jobs, releases
 from hetertrain_cloud.control.findings.diagnosis import explain
-from hetertrain_cloud.control.questions.evaluation_view import evaluation_shown
+from hetertrain_cloud.control.queries.evaluation_view import evaluation_shown
 from hetertrain_cloud.schemas.evaluations import EvaluationShown
 from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.schemas.nodes import NodeShown
 from hetertrain_cloud.schemas.releases import ReleaseShown
 from hetertrain_cloud.schemas.versions import Group, ResultShown, VersionShown
-from hetertrain_cloud.store.evaluation_record import Record
+from hetertrain_cloud.store.records.evaluation_record import Record
 from hetertrain_cloud.text import figure_text
+from hetertrain_core.evaluation.evaluation import Result, summarise
 from tests.support.cloud.diagnosis import says
-from tests.support.cloud.job_arguments import UNEVALUATED
+from tests.support.cloud.jobs.job_arguments import UNEVALUATED
 from tests.support.cloud.printing import printed
 
 __all__ = ["printed"]

@@ -13,18 +13,11 @@ from hypothesis import strategies as st
 
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.client.request import Request
-from hetertrain_cloud.console import specification as spec
-from hetertrain_cloud.console.charts import (
-    TIME,
-    Frame,
-    by_metric,
-    ends,
-    lines,
-    round_up,
-)
 from hetertrain_cloud.console.screens import job, job_form, jobs, versions
 from hetertrain_cloud.console.view import View
-from hetertrain_cloud.control.training.jobs import JobSpecification
+from hetertrain_cloud.console.widgets import specification as spec
+from hetertrain_cloud.console.widgets.charts import TIME, Frame, by_metric, ends, lines, round_up
+from hetertrain_cloud.control.jobs.jobs import JobSpecification
 from hetertrain_cloud.schemas.jobs import JobForm, JobShown, Measurement
 from hetertrain_cloud.schemas.versions import Contribution, VersionShown
 from hetertrain_lab.driving import DrivingParameters

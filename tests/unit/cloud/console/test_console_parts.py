@@ -14,10 +14,10 @@ from nicegui.events import GenericEventArguments
 
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.client import ApiClient
-from hetertrain_cloud.console.elements import Region, button, tag
-from hetertrain_cloud.console.list_screen import Action, Column, List, Table
-from hetertrain_cloud.console.screens import me
+from hetertrain_cloud.console.screens.admin import me
 from hetertrain_cloud.console.view import View
+from hetertrain_cloud.console.widgets.elements import Region, button, tag
+from hetertrain_cloud.console.widgets.list_screen import Action, Column, List, Table
 from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.schemas.system import Entry
 

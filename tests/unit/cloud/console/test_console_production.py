@@ -7,16 +7,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hetertrain.core.results.evaluation import Result, summarise
-from hetertrain.core.results.sample import PLACES, Sample
-from hetertrain.ota.field_error import Window
-from hetertrain.ota.shadow import Paired
-from hetertrain.wire.inventory import Machine
-from hetertrain_cloud.console.charts import Chart
-from hetertrain_cloud.console.list_screen import Table
 from hetertrain_cloud.console.screens import job, node, overview, releases
+from hetertrain_cloud.console.widgets.charts import Chart
+from hetertrain_cloud.console.widgets.list_screen import Table
 from hetertrain_cloud.control.db.tables import Node, Release
-from hetertrain_cloud.control.training.spread import BINS, histogram
+from hetertrain_cloud.control.jobs.spread import BINS, histogram
+from hetertrain_core.evaluation.evaluation import Result, summarise
+from hetertrain_core.evaluation.sample import PLACES, Sample
+from hetertrain_core.protocol.exchanges.inventory import Machine
+from hetertrain_core.releases.canary.production_error import Window
+from hetertrain_core.releases.canary.shadow import Paired
 from tests.support.builders import note_metrics, note_results, note_version
 from tests.support.cloud.console import visit
 from tests.support.cloud.control import JOB, control_plane, enrol

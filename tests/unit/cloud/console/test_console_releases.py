@@ -1,8 +1,8 @@
 """A release's page shows its shadow's comparison, and never an unchecked vehicle as a pass."""
 
-from hetertrain.ota.shadow import Paired
 from hetertrain_cloud.console.screens import job, releases
 from hetertrain_cloud.control.db.tables import Job, Release
+from hetertrain_core.releases.canary.shadow import Paired
 from tests.support.cloud.console import visit
 from tests.support.cloud.control import JOB, control_plane
 from tests.support.cloud.rollouts import Cloud

@@ -2,11 +2,11 @@
 
 import pytest
 
-from hetertrain.ota.field_error import Window
-from hetertrain.ota.standing import ReasonCode
 from hetertrain_cloud.console.screens import job_form, node, nodes, overview, releases
 from hetertrain_cloud.control.db.tables import Job, Node, Release
-from hetertrain_cloud.control.ota.releases import rollout_of
+from hetertrain_cloud.control.releases.releases import rollout_of
+from hetertrain_core.releases.canary.production_error import Window
+from hetertrain_core.releases.standing import ReasonCode
 from tests.support.cloud.console import cells_of, text_of, visit
 from tests.support.cloud.control import JOB, control_plane, enrol
 from tests.support.cloud.rollouts import Cloud

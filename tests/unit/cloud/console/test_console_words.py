@@ -11,16 +11,17 @@ import pytest
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.join_commands import Joining
-from hetertrain_cloud.console.screens import audit, claims, gateways, overview, remedies, settings
-from hetertrain_cloud.console.screens.users import Users
+from hetertrain_cloud.console.screens import enrolment_tokens, gateways, overview, remedies
+from hetertrain_cloud.console.screens.admin import audit, settings
+from hetertrain_cloud.console.screens.admin.users import Users
 from hetertrain_cloud.console.view import View, to
-from hetertrain_cloud.schemas.claims import ClaimShown
+from hetertrain_cloud.schemas.enrolment_tokens import ClaimShown
 from hetertrain_cloud.schemas.fleet import Fleet, GatewayShown
 from hetertrain_cloud.schemas.nodes import NodeShown
-from hetertrain_cloud.schemas.questions import QuestionPreview
+from hetertrain_cloud.schemas.queries import QuestionPreview
 from hetertrain_cloud.schemas.system import AlertShown, SettingShown
 from hetertrain_cloud.schemas.users import UserShown
-from hetertrain_cloud.text import node_text, question_text
+from hetertrain_cloud.text import node_text, query_text
 from hetertrain_cloud.text.description import State
 
 NOW = datetime.now(UTC)
@@ -126,8 +127,8 @@ def test_a_claim_says_whether_it_can_be_used(changes: dict[str, Any], state: str
         "revoked_at": None,
     } | changes
 
-    assert claims.claim_state(parse(ClaimShown, claim))["text"] == state
-    assert claims.is_usable(parse(ClaimShown, claim)) is (state == "usable")
+    assert enrolment_tokens.claim_state(parse(ClaimShown, claim))["text"] == state
+    assert enrolment_tokens.is_usable(parse(ClaimShown, claim)) is (state == "usable")
 
 
 @pytest.mark.parametrize(
@@ -140,8 +141,8 @@ def test_a_certificate_that_expires_soon_comes_with_what_to_do(
     expires_at = (NOW + timedelta(days=days)).isoformat()
     node = parse(NodeShown, {"expires_at": expires_at, "live": {"is_online": is_online}})
 
-    assert advice in claims.renewal_advice(node)
-    assert claims.is_expired(node) is (days < 0)
+    assert advice in enrolment_tokens.renewal_advice(node)
+    assert enrolment_tokens.is_expired(node) is (days < 0)
 
 
 def test_a_claim_is_no_argument_of_a_program_and_a_name_cannot_end_a_command() -> None:
@@ -231,7 +232,7 @@ def test_a_gateway_that_was_never_heard_is_offline_and_has_no_figures() -> None:
     assert node_text.gateway_state(gateway(state="revoked")).text == "revoked"
 
 
-@pytest.mark.parametrize(("epsilon", "is_advised"), [(1, True), (question_text.EPSILON_MAX, False)])
+@pytest.mark.parametrize(("epsilon", "is_advised"), [(1, True), (query_text.EPSILON_MAX, False)])
 def test_more_epsilon_is_advised_only_below_its_maximum(epsilon: float, is_advised: bool) -> None:
     query = parse(QuestionPreview, {"epsilon": epsilon, "columns": []})
-    assert ("raise ε" in question_text.against_noise(query)) == is_advised
+    assert ("raise ε" in query_text.against_noise(query)) == is_advised

@@ -10,14 +10,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from hetertrain.core.frames import unpack
-from hetertrain.errors import FrameError
 from hetertrain_cloud.control import alerts
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, SEVERITIES
 from hetertrain_cloud.control.alerts.credentials import certificate_alerts, is_ending
 from hetertrain_cloud.control.alerts.jobs import refusal_alerts
 from hetertrain_cloud.control.alerts.server import disk_alerts
 from hetertrain_cloud.control.db.tables import Claim
+from hetertrain_core.base.errors import FrameError
+from hetertrain_core.protocol.frames import unpack
 from tests.support.cloud.alerts import NOW, ago, of_job
 from tests.support.cloud.control import Bench, control_plane, enrol, say
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain import cli
-from hetertrain.errors import CredentialError, SettingsError
-from hetertrain.identity.security import utc_now
+from hetertrain import _cli
+from hetertrain_cloud.control.access.pki.authority import Authority, write_server
 from hetertrain_cloud.control.broker.first_files import write_broker_files
-from hetertrain_cloud.control.pki.authority import Authority, write_server
+from hetertrain_core.base.errors import CredentialError, SettingsError
+from hetertrain_core.identity.security import utc_now
 
 COMPLETE = ("basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign,cRLSign")
 
@@ -89,8 +89,8 @@ def test_a_renewed_file_stays_readable_for_the_broker(tmp_path: Path) -> None:
 
 def test_an_expired_authority_says_what_to_do_and_that_helps(tmp_path: Path) -> None:
     command = ["authority", "extend", "--authority-directory", str(tmp_path)]
-    assert (cli.main(command), list(tmp_path.iterdir())) == (CredentialError.exit_code, [])
+    assert (_cli.main(command), list(tmp_path.iterdir())) == (CredentialError.exit_code, [])
     with pytest.raises(CredentialError, match="authority extend"):
         passes_strictly(Authority(tmp_path, utc_now() - timedelta(days=4000)), tmp_path)
-    assert cli.main(command) == 0
+    assert _cli.main(command) == 0
     assert passes_strictly(Authority(tmp_path, utc_now()), tmp_path)

@@ -10,9 +10,6 @@ from typing import Any
 import pytest
 from paho.mqtt.client import topic_matches_sub
 
-from hetertrain.errors import TransportError
-from hetertrain.wire import topics
-from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.broker import dynamic_security
 from hetertrain_cloud.control.broker.access import (
     CONTROL,
@@ -23,6 +20,9 @@ from hetertrain_cloud.control.broker.access import (
 )
 from hetertrain_cloud.control.broker.acl import cloud_acl
 from hetertrain_cloud.control.broker.dynamic_security import DynamicSecurity, initial_configuration
+from hetertrain_core.base.errors import TransportError
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.link_events import Outgoing
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 CAR = Rights(frozenset({"up/car"}), frozenset({"down/+"}))

@@ -2,11 +2,11 @@
 
 import pytest
 
-from hetertrain.core.messages import WantedJob
-from hetertrain.core.reasons import refusal_in
-from hetertrain.wire.topics import NO_JOB
 from hetertrain_cloud.control.findings.diagnosis import explain
-from hetertrain_vehicle.ota.assignment import job_refusal
+from hetertrain_core.base.reasons import refusal_in
+from hetertrain_core.protocol.messages import WantedJob
+from hetertrain_core.protocol.topics import NO_JOB
+from hetertrain_vehicle.releases.assignment import job_refusal
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.builders import make_state
 from tests.support.cloud.diagnosis import case

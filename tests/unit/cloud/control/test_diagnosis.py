@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import NOT_ELIGIBLE, JobOrder
-from hetertrain.core.node.states import State
-from hetertrain.core.reasons import Code, Coded
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
 from hetertrain_cloud.control.findings.diagnosis import CHECKS, Case, explain
+from hetertrain_core.base.reasons import Code, Coded
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import NOT_ELIGIBLE, JobOrder
+from hetertrain_core.transport import mqtt
+from hetertrain_vehicle.worker.states import State
 from tests.support.builders import make_state, unmet_rule
 from tests.support.cloud.depot import route
 from tests.support.cloud.diagnosis import CHARGING, NOW, TRAINS, case, job, says

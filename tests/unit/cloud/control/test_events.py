@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from hetertrain.core.messages import NOT_ELIGIBLE
-from hetertrain.core.reasons import Code, Coded
 from hetertrain_cloud.control.nodes import events
 from hetertrain_cloud.control.nodes.events import GATHER_SECONDS, Event, EventLog
 from hetertrain_cloud.control.nodes.fleet import NodeFilter, doing_now
 from hetertrain_cloud.control.nodes.live import ONLINE_SECONDS
 from hetertrain_cloud.control.nodes.node_reasons import held_by
+from hetertrain_core.base.reasons import Code, Coded
+from hetertrain_core.protocol.messages import NOT_ELIGIBLE
 from tests.support.builders import unmet_rule
 from tests.support.cloud.events import Fleet
 from tests.support.nodes.conversation import STATE

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from hetertrain.identity.security import utc_now
-from hetertrain_cloud.control.pki.authority import Authority, write_server
+from hetertrain_cloud.control.access.pki.authority import Authority, write_server
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.upkeep.own_certificates import OwnCertificates
+from hetertrain_core.identity.security import utc_now
 
 
 def shake_hands(server: ssl.SSLContext, trusted: Authority, host: str) -> None:

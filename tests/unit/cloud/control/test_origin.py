@@ -6,10 +6,10 @@ from contextlib import closing
 import pytest
 from sqlalchemy import select
 
-from hetertrain.ota.lifecycle import Phase
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import Release
+from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.schemas import releases as api
 from tests.support.compat.stored import RELEASES, unpacked
 

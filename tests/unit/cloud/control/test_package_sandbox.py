@@ -2,8 +2,7 @@
 
 from types import SimpleNamespace
 
-from hetertrain_cloud import suitability
-from hetertrain_cloud.control.training import job_input
+from hetertrain_cloud.control.jobs import job_input, suitability
 
 
 def test_the_cloud_examines_a_package_in_a_sandbox(monkeypatch):

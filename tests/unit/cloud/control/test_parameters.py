@@ -9,11 +9,11 @@ import torch
 from pydantic import BaseModel
 from torch import nn
 
-from hetertrain.core.layout import WHOLE
-from hetertrain.errors import TaskError
-from hetertrain.task import Node, Task, make_task
+from hetertrain._task import Node, Task, make_task
+from hetertrain_core.base.errors import TaskError
+from hetertrain_core.learning.layout import WHOLE
 from hetertrain_lab.driving import DrivingTask
-from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_vehicle.trainer.trainer import Trainer
 
 NODE = Node(id="n0", labels={"index": "0", "of": "2"})
 

@@ -5,15 +5,15 @@ from unittest.mock import MagicMock
 import pytest
 
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.jobs.jobs import why_waiting
+from hetertrain_cloud.control.jobs.private_jobs import privacy_warnings
 from hetertrain_cloud.control.nodes.fleet import Counts
-from hetertrain_cloud.control.training.jobs import why_waiting
-from hetertrain_cloud.control.training.private_jobs import privacy_warnings
-from hetertrain_cloud.key_holders import KeyHolders
-from hetertrain_cloud.operator import publishing
+from hetertrain_cloud.key_holder.key_holders import KeyHolders
+from hetertrain_cloud.operator.releases import publishing
 from tests.support.builders import make_status
 from tests.support.cloud.alerts import LONG_AGO, ago, of_job
 from tests.support.cloud.clients import stub_client
-from tests.support.cloud.job_arguments import job
+from tests.support.cloud.jobs.job_arguments import job
 
 WEEK = 7 * 86_400
 

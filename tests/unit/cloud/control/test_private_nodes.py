@@ -4,13 +4,13 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from hetertrain.core.messages import NOT_ELIGIBLE, STANDBY
-from hetertrain.core.reasons import Code, Coded
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens import node
 from hetertrain_cloud.control.alerts.jobs import refusal_alerts
 from hetertrain_cloud.control.findings.diagnosis import explain
 from hetertrain_cloud.schemas.nodes import LiveState
+from hetertrain_core.base.reasons import Code, Coded
+from hetertrain_core.protocol.messages import NOT_ELIGIBLE, STANDBY
 from tests.support.builders import make_state
 from tests.support.cloud.diagnosis import NOW, case, job
 from tests.support.cloud.events import Fleet

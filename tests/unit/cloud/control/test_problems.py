@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.text import many
 from hetertrain_cloud import control
 from hetertrain_cloud.control.db.problems import time_text
+from hetertrain_core.base.text import many
 
 
 def test_a_time_in_a_text_is_in_utc_and_says_so() -> None:

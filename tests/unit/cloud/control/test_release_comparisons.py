@@ -5,15 +5,15 @@ import json
 import pytest
 from sqlalchemy import update
 
-from hetertrain.ota.canary import WEATHER
-from hetertrain.ota.detections import COUNTS, Detections
-from hetertrain.ota.field_error import NO_WINDOW
-from hetertrain.ota.shadow import Paired, Reference
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens.releases import ONE
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
+from hetertrain_cloud.decisions.canary import WEATHER
 from hetertrain_cloud.schemas.shadows import ShadowStatus
 from hetertrain_cloud.text import release_text
+from hetertrain_core.releases.canary.detections import COUNTS, Detections
+from hetertrain_core.releases.canary.production_error import NO_WINDOW
+from hetertrain_core.releases.canary.shadow import Paired, Reference
 from tests.support.cloud.console import visit
 from tests.support.cloud.control import control_plane
 from tests.support.cloud.rollouts import Cloud
@@ -79,15 +79,15 @@ def test_an_undecided_comparison_says_what_it_lacks(fleet):
 
 
 def test_harmed_vehicles_are_named_until_the_retirement(fleet, monkeypatch):
-    monkeypatch.setattr("hetertrain_cloud.control.ota.shadows.HARMED_NAMED", 2)
+    monkeypatch.setattr("hetertrain_cloud.control.releases.shadows.HARMED_NAMED", 2)
     compare(cloud := fleet(15), [1.1, 1.3, 1.2] + [0.9] * 12, is_good=True)
     with cloud.bench.plane.change("test") as change:
         change.find(Node, "car-0").labels = {"owner": "ida"}
     assert "worse on car-1 (1.300), car-2 (1.200) and 1 more" in text(cloud)
     assert "better overall, but worse on 3 vehicles" in visit(cloud.bench, ONE, name="slope-2")
     before = cloud.show(2)["canary"]
-    monkeypatch.setattr("hetertrain.ota.rollout.KEPT", 0)
-    monkeypatch.setattr("hetertrain.ota.rollout.INTERFACES_MAX", 0)
+    monkeypatch.setattr("hetertrain_cloud.control.releases.rollout.rollout.KEPT", 0)
+    monkeypatch.setattr("hetertrain_cloud.control.releases.rollout.rollout.INTERFACES_MAX", 0)
     assert cloud.show(2)["canary"] == before | {"harmed": [], "ratios": []}
     forget(cloud, "car-0")
     assert before["groups"].keys() - cloud.show(2)["canary"]["groups"].keys() == {"owner=ida"}

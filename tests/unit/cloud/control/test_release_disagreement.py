@@ -4,15 +4,15 @@ import re
 
 import pytest
 
-from hetertrain.ota.disagreement import NO_PREVIOUS, NO_SHADOWS
-from hetertrain.ota.field_error import NO_WINDOW, Window
-from hetertrain.ota.shadow import Paired, Reference
-from hetertrain.ota.standing import ReasonCode
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens.releases import ONE
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.schemas.shadows import ShadowStatus
 from hetertrain_cloud.text import release_text
+from hetertrain_core.releases.canary.disagreement import NO_PREVIOUS, NO_SHADOWS
+from hetertrain_core.releases.canary.production_error import NO_WINDOW, Window
+from hetertrain_core.releases.canary.shadow import Paired, Reference
+from hetertrain_core.releases.standing import ReasonCode
 from tests.support.cloud.console import visit
 from tests.support.cloud.control import control_plane
 from tests.support.cloud.rollouts import Cloud

@@ -4,15 +4,15 @@ from argparse import Namespace
 
 import pytest
 
-from hetertrain.ota.field_error import NO_WINDOW, Window
-from hetertrain.ota.shadow import Paired
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens.releases import ONE
-from hetertrain_cloud.operator.field_command import _show_field
+from hetertrain_cloud.operator.releases.monitor_command import _show_field
 from hetertrain_cloud.operator.summaries import show_release
-from hetertrain_cloud.schemas.field import FieldStatus, Shortfall
+from hetertrain_cloud.schemas.production_error import FieldStatus, Shortfall
 from hetertrain_cloud.schemas.releases import ReleaseStory
-from hetertrain_cloud.text import field_text
+from hetertrain_cloud.text import production_text
+from hetertrain_core.releases.canary.production_error import NO_WINDOW, Window
+from hetertrain_core.releases.canary.shadow import Paired
 from tests.support.cloud.clients import api_client
 from tests.support.cloud.console import visit
 from tests.support.cloud.control import control_plane
@@ -124,6 +124,6 @@ FIGURES = {"metric": "error", "sign": "<=", "vehicles": 3, "value": 2.0, "limit"
     ],
 )
 def test_the_production_line_agrees_with_its_own_figures(status, said, unsaid):
-    text = field_text.summary(FieldStatus(**FIGURES | status))
+    text = production_text.summary(FieldStatus(**FIGURES | status))
     assert said in text
     assert unsaid not in text

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from hetertrain.wire.cells import CellAddress, CellList, ranked
 from hetertrain_cloud.control.broker import rosters
 from hetertrain_cloud.control.broker.acl import FleetRights, cell_acl, reload_seconds
 from hetertrain_cloud.control.broker.rosters import Rosters, Whereabouts, at_cloud
+from hetertrain_core.protocol.exchanges.shards import CellAddress, CellList, ranked
 
 SHARDS = frozenset(f"s{number}" for number in range(10))
 WHERE = Whereabouts(shards=SHARDS)

@@ -6,11 +6,11 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from hetertrain.core.exclusions import Exclusions
-from hetertrain.core.pacing.turns import Turns
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.training.split import Contest
+from hetertrain_cloud.control.jobs.split import Contest
 from hetertrain_cloud.evaluation.rounds import Rounds
+from hetertrain_core.aggregation.pacing.turns import Turns
+from hetertrain_core.protocol.exclusions import Exclusions
 from tests.support.builders import make_state
 
 AB, BC, ABC = ("a", "b"), ("b", "c"), ("a", "b", "c")

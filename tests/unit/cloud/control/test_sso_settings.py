@@ -4,11 +4,11 @@ import sys
 
 import pytest
 
-from hetertrain.config import load
-from hetertrain.errors import SettingsError
 from hetertrain_cloud.console.gate import login_page
+from hetertrain_cloud.control.access.sso.relying_party import check_installation
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.sso.relying_party import check_installation
+from hetertrain_core.base.config import load
+from hetertrain_core.base.errors import SettingsError
 
 VALID = {"sso_issuer": "https://localhost", "sso_client_id": "c", "sso_admin_groups": ["it", "ml"]}
 

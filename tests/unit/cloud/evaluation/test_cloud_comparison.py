@@ -7,22 +7,22 @@ from types import SimpleNamespace
 
 import pytest
 
-from hetertrain.core.model import Checkpoint
-from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
-from hetertrain.core.results.evaluation import Result
-from hetertrain.logging import silent_logger
-from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.control.findings.divergence import judge
-from hetertrain_cloud.control.training.models import best
+from hetertrain_cloud.control.jobs.models import best
 from hetertrain_cloud.evaluation.evaluator import Evaluated, Evaluator
 from hetertrain_cloud.evaluation.job import EvaluationSetup
-from hetertrain_cloud.options import JobOptions
-from hetertrain_cloud.store.comparison_record import read_comparison
+from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.records.comparison_record import read_comparison
 from hetertrain_cloud.store.released_file import ReleasedVersions, write_released
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.evaluation.evaluation import Result
+from hetertrain_core.learning.policy import SYNC_PRESETS, WeightPolicy
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.protocol.model import Checkpoint
 from tests.support.builders import SilentLink, SlowDisk
-from tests.support.cloud.job_driver import LAYOUT, TENSORS, make_versions
+from tests.support.cloud.jobs.job_driver import LAYOUT, TENSORS, make_versions
 
 
 class Scripted(Evaluator):

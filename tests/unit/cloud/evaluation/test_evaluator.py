@@ -6,10 +6,7 @@ from pathlib import Path
 
 import numpy as np
 
-from hetertrain.core.description import ModelDescription
-from hetertrain.core.layout import ParameterLayout
-from hetertrain.logging import silent_logger
-from hetertrain_cloud.control.training.models import model_file, order_rollback
+from hetertrain_cloud.control.jobs.models import model_file, order_rollback
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_cloud.evaluation.files import ModelFiles, Subject
 from hetertrain_cloud.store.checkpoints import (
@@ -18,6 +15,9 @@ from hetertrain_cloud.store.checkpoints import (
     metadata_of,
     write_model,
 )
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.learning.layout import ParameterLayout
+from hetertrain_core.protocol.description import ModelDescription
 from tests.support.builders import SIZE, make_checkpoint
 
 

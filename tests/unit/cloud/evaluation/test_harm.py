@@ -7,16 +7,16 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from hetertrain.core.frames import pack
-from hetertrain.core.results.evaluation import Headline, Result
-from hetertrain.core.results.outliers import Evidence, Probed, error_ratio
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.evaluation import Candidate
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
 from hetertrain_cloud.evaluation.harm import Harm
 from hetertrain_cloud.evaluation.rounds import Entry, Rounds
 from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, Rollback, Suspect, write_rollbacks
+from hetertrain_core.evaluation.evaluation import Headline, Result
+from hetertrain_core.evaluation.messages import Candidate
+from hetertrain_core.evaluation.outliers import Evidence, Probed, error_ratio
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.transport import mqtt
 from tests.support.builders import make_state
 
 ERROR = Headline("m", "min")

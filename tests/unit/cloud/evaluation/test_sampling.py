@@ -8,25 +8,25 @@ from types import SimpleNamespace
 
 import pytest
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.core.pacing.budget import Budget
-from hetertrain.core.results.divergence import Point, find_divergence
-from hetertrain.core.results.evaluation import Headline, Result
-from hetertrain.core.results.outliers import AGREEMENT, compare
-from hetertrain.core.results.sample import place_of
-from hetertrain.wire.evaluation import EvaluationPlan, EvaluationReport
-from hetertrain.wire.server.evaluation_server import EvaluationServer
-from hetertrain.wire.traffic import Traffic
+from hetertrain_cloud.decisions.divergence import Point, find_divergence
 from hetertrain_cloud.evaluation.files import Subject
 from hetertrain_cloud.evaluation.groups_file import write_groups
 from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_cloud.evaluation.sampling import CHECKS_MAX, SAMPLE_NODES, round_share
-from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_core.aggregation.pacing.budget import Budget
+from hetertrain_core.evaluation.evaluation import Headline, Result
+from hetertrain_core.evaluation.messages import EvaluationPlan, EvaluationReport
+from hetertrain_core.evaluation.outliers import AGREEMENT, compare
+from hetertrain_core.evaluation.sample import place_of
+from hetertrain_core.link.downlink.evaluation_server import EvaluationServer
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import GATEWAY_ROLE
+from hetertrain_core.protocol.traffic import Traffic
 from hetertrain_lab.sim.simulator import memory_directory
 from tests.support.builders import make_state
-from tests.support.cloud.job_driver import start
+from tests.support.cloud.jobs.job_driver import start
 
 HOUR, DAY, STEP_HOURS = 3600, 86_400, 2
 BUSES, BROKEN = {f"car-{n}" for n in range(5)}, "car-7"

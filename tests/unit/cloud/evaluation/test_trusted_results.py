@@ -2,14 +2,14 @@
 
 import pytest
 
-from hetertrain.core.frames import pack
-from hetertrain.core.results.evaluation import Result
-from hetertrain.wire import topics
-from hetertrain.wire.evaluation import EvaluationReport
-from hetertrain.wire.server.downlink import Downlink
 from hetertrain_cloud.store.survivors import write_block
+from hetertrain_core.evaluation.evaluation import Result
+from hetertrain_core.evaluation.messages import EvaluationReport
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack
 from tests.support.builders import make_state
-from tests.support.cloud.reported_job import ReportedJob
+from tests.support.cloud.jobs.reported_job import ReportedJob
 
 CARS, GHOSTS = ("a", "b", "c"), ("w", "x", "y", "z")
 

@@ -8,17 +8,17 @@ from typing import Any
 
 import pytest
 
-from hetertrain import cli
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import GATEWAY_ROLE, Begin
-from hetertrain.core.tiers import TIERS
-from hetertrain.errors import SettingsError
-from hetertrain.service import first_state
-from hetertrain.wire import topics
-from hetertrain.wire.events import FrameRefused
-from hetertrain.wire.node.uplink import Uplink
-from hetertrain.wire.server.downlink import Downlink
+from hetertrain import _cli
 from hetertrain_cloud.control.broker import access
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.downlink.downlink import Downlink
+from hetertrain_core.link.service import first_state
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.link_events import FrameRefused
+from hetertrain_core.protocol.messages import GATEWAY_ROLE, Begin
 from tests.support.paths import ROOT
 
 SHIPPED = ROOT / "broker_cfg" / "rabbitmq-definitions.json"
@@ -26,7 +26,7 @@ Capture = pytest.CaptureFixture[str]
 
 
 def printed(capsys: Capture, flags: str) -> Any:
-    assert cli.main(["broker", "definitions", *flags.split()]) == 0
+    assert _cli.main(["broker", "definitions", *flags.split()]) == 0
     return json.loads(capsys.readouterr().out)
 
 
@@ -63,7 +63,7 @@ def test_a_node_has_its_own_topics_only(
     ["", "--cloud --jobs a", "--vehicles control", "--vehicles a --gateways a", "--vehicles a|b"],
 )
 def test_bad_names_are_refused(flags: str) -> None:
-    assert cli.main(["broker", "definitions", *flags.split()]) == SettingsError.exit_code
+    assert _cli.main(["broker", "definitions", *flags.split()]) == SettingsError.exit_code
 
 
 def test_both_ends_report_a_frame_on_a_misplaced_topic() -> None:

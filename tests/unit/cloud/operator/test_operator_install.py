@@ -20,10 +20,11 @@ PROGRAM = """
 import importlib, json, sys
 blocked, modules = json.loads(sys.argv[1])
 sys.modules.update(dict.fromkeys(blocked))
-from hetertrain import cli
+from hetertrain import _cli as cli
 from hetertrain_cloud.operator import calls, commands
 cli.installed_commands()
-assert not {"hetertrain.ota.packages", "hetertrain_cloud.schemas.fields"} & sys.modules.keys()
+assert "hetertrain_core.releases.packages.packages" not in sys.modules
+assert "hetertrain_cloud.schemas.fields" not in sys.modules
 for module in modules:
     importlib.import_module(module)
 # Only the server would resolve a model that is used above its definition.

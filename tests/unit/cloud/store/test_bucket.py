@@ -6,9 +6,9 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from hetertrain.errors import StoreError
 from hetertrain_cloud.store import bucket
 from hetertrain_cloud.store.bucket import S3Bucket, StoreSettings
+from hetertrain_core.base.errors import StoreError
 
 
 class Handler(BaseHTTPRequestHandler):

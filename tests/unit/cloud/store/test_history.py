@@ -10,10 +10,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
-from hetertrain.storage.store import FILE
-from hetertrain.storage.store import LADDER as COMMON_LADDER
-from hetertrain.wire.traffic import Traffic
 from hetertrain_cloud.store.history import (
     HistoryError,
     JobHistory,
@@ -21,6 +17,10 @@ from hetertrain_cloud.store.history import (
     noted_newest,
     open_store,
 )
+from hetertrain_core.learning.policy import SYNC_PRESETS, WeightPolicy
+from hetertrain_core.protocol.traffic import Traffic
+from hetertrain_core.storage.store import FILE
+from hetertrain_core.storage.store import LADDER as COMMON_LADDER
 from tests.support.builders import make_aggregator, make_update, note_metrics, note_version, seen
 
 

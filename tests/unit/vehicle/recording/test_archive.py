@@ -13,8 +13,8 @@ from types import SimpleNamespace
 import pytest
 
 import hetertrain
-from hetertrain.core.rules.recording import Status
-from hetertrain.logging import silent_logger
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.protocol.rules.recording import Status
 from hetertrain_vehicle.recording import recorder as recorder_module
 from hetertrain_vehicle.recording import trip_file
 from hetertrain_vehicle.recording.archive import DAY_SECONDS, Archive, num_expired

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.cli import main
-from hetertrain.logging import silent_logger
+from hetertrain._cli import main
+from hetertrain_core.base.logging import silent_logger
 from hetertrain_vehicle.running_settings import publish_settings
 from tests.support.nodes.recording import PLAN, Car, rows, settings_in
 

@@ -8,15 +8,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from hetertrain.cli import main
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import Assignment, Begin, NodeState, WantedJob
-from hetertrain.core.private import PRIVATE_NEED
-from hetertrain.core.rules.recording import RecordPlans
-from hetertrain.errors import SettingsError
-from hetertrain.live import table as table_module
-from hetertrain.live.table import SignalsHeard
-from hetertrain.logging import silent_logger
+from hetertrain._cli import main
+from hetertrain._data.live import table as table_module
+from hetertrain._data.live.table import SignalsHeard
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.messages import Assignment, Begin, NodeState, WantedJob
+from hetertrain_core.protocol.private import PRIVATE_NEED
+from hetertrain_core.protocol.rules.recording import RecordPlans
 from hetertrain_vehicle.recording import orders as orders_module
 from hetertrain_vehicle.recording import recorder as recorder_module
 from hetertrain_vehicle.recording.orders import RecordOrders

@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 
 import hetertrain
-from hetertrain.core.rules.recording import Status
-from hetertrain.live.table import SignalsHeard
+from hetertrain._data.live.table import SignalsHeard
+from hetertrain_core.protocol.rules.recording import Status
 from hetertrain_vehicle.recording import recorder as recorder_module
 from hetertrain_vehicle.recording import sampler as sampler_module
-from hetertrain_vehicle.training.trainer_process import node_of
+from hetertrain_vehicle.trainer.process.trainer_process import node_of
 from tests.support.nodes.recording import PLAN, WALL, Car, rows
 
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from hetertrain.core.rules.recording import Status
+from hetertrain_core.protocol.rules.recording import Status
 from hetertrain_vehicle.recording.archive import DAY_SECONDS, Archive
 from tests.support.nodes.recording import PLAN, WALL, Car
 

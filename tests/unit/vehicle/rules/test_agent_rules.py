@@ -2,11 +2,11 @@
 
 import pytest
 
-from hetertrain.core.messages import JobOrder, NodeState
-from hetertrain.live.table import SignalsHeard
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain_vehicle.link import RETURN_SECONDS
+from hetertrain._data.live.table import SignalsHeard
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.messages import JobOrder, NodeState
+from hetertrain_core.transport import mqtt
+from hetertrain_vehicle.link.link import RETURN_SECONDS
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.virtual_agent import JOB, NODE, Data, Run
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.errors import SettingsError
-from hetertrain.live.table import SignalTable
-from hetertrain.logging import silent_logger
+from hetertrain._data.live.table import SignalTable
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.base.logging import silent_logger
 from hetertrain_vehicle.rules.allowance import Transfers
 from hetertrain_vehicle.rules.budgets import Ledger, Limits
 from hetertrain_vehicle.rules.permission import Permission, Permissions

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import JobOrder
-from hetertrain.core.rules.eligibility import (
+from hetertrain._data.live.table import SignalsHeard, SignalTable, read_signals
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.messages import JobOrder
+from hetertrain_core.protocol.rules.eligibility import (
     RULE_CHARACTERS_MAX,
     RULES_MAX,
     Rule,
@@ -20,10 +21,9 @@ from hetertrain.core.rules.eligibility import (
     first_unmet,
     parse_rules,
 )
-from hetertrain.live.table import SignalsHeard, SignalTable, read_signals
-from hetertrain.storage.counts import CLOCK_SET, PERIODS_MAX, SAVE_SECONDS
-from hetertrain.storage.outbox import Outbox
-from hetertrain.storage.store import Store
+from hetertrain_core.storage.counts import CLOCK_SET, PERIODS_MAX, SAVE_SECONDS
+from hetertrain_core.storage.outbox import Outbox
+from hetertrain_core.storage.store import Store
 from hetertrain_vehicle.rules.budgets import FILE
 from hetertrain_vehicle.rules.network_type import network_type
 from hetertrain_vehicle.rules.permission import Permission, Permissions

@@ -10,9 +10,9 @@ import msgpack
 import numpy as np
 import pytest
 
-from hetertrain import config
-from hetertrain.logging import silent_logger
-from hetertrain.storage.ledger import MemoryLedger
+from hetertrain_core.base import config
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.storage.ledger import MemoryLedger
 from hetertrain_vehicle.rules.budgets import Ledger
 from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
 from hetertrain_vehicle.settings import BUDGET_SETTINGS, VehicleSettings

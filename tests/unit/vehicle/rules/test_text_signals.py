@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain import config
-from hetertrain.errors import SettingsError
-from hetertrain.live.table import SignalsHeard, SignalTable
+from hetertrain._data.live.table import SignalsHeard, SignalTable
+from hetertrain_core.base import config
+from hetertrain_core.base.errors import SettingsError
 from hetertrain_vehicle.rules.permission import Permissions
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.ledgers import NOON, ledger

@@ -2,8 +2,8 @@
 
 import pytest
 
-from hetertrain.identity.security import load_or_make_key, make_request
-from hetertrain_cloud.console.screens import claims, node
+from hetertrain_cloud.console.screens import enrolment_tokens, node
+from hetertrain_core.identity.security import load_or_make_key, make_request
 from tests.support.cloud.centre import Centre
 from tests.support.cloud.console import visit
 from tests.support.cloud.control import JOB
@@ -30,7 +30,7 @@ def add_gateway(bench, name, labels=""):
         await page.click("Create the token")
         errors.extend(filter(None, (field.props.get("error") for field in fields)))
 
-    return visit(bench, claims.SCREEN, act, query={"role": "edge"}), errors
+    return visit(bench, enrolment_tokens.SCREEN, act, query={"role": "edge"}), errors
 
 
 def tokens(admin):
@@ -59,7 +59,9 @@ def test_a_dialog_that_outlasts_its_session_says_so_and_makes_no_token(bench, ad
         bench.clock.move(days=30)
         await page.click("Create the token")
 
-    assert "Your session has expired" in visit(bench, claims.SCREEN, act, query={"role": "vehicle"})
+    assert "Your session has expired" in visit(
+        bench, enrolment_tokens.SCREEN, act, query={"role": "vehicle"}
+    )
     assert tokens(admin) == []
 
 

@@ -10,28 +10,30 @@ from types import SimpleNamespace
 
 import pytest
 
-from hetertrain.core.frames import unpack
-from hetertrain.core.messages import Assignment, ReleaseState
-from hetertrain.errors import StoreError
-from hetertrain.identity.acl_folder import ACL_FILE
-from hetertrain.identity.control import ControlClient
-from hetertrain.identity.enrolment import AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE
-from hetertrain.logging import silent_logger
-from hetertrain.ota.standing import ReasonCode
-from hetertrain.storage.files import write_whole
-from hetertrain.wire import cell_status, topics
-from hetertrain.wire.cell_status import HeldAssignments, ReportWanted
 from hetertrain_cloud.client.parsing import time_as_sent
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
-from hetertrain_cloud.operator import calls, publisher_commands
+from hetertrain_cloud.operator import calls
+from hetertrain_cloud.operator.releases import publisher_commands
 from hetertrain_cloud.schemas.fleet import CellShown
-from hetertrain_cloud.server import depots
-from hetertrain_cloud.server.orders import Orders
+from hetertrain_cloud.server.leader import depots
+from hetertrain_cloud.server.leader.orders import Orders
 from hetertrain_cloud.text import depot_text
-from hetertrain_edge.cell import check_ins
-from hetertrain_edge.cell.settings import CellSettings
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.identity.acl_folder import ACL_FILE
+from hetertrain_core.identity.control import ControlClient
+from hetertrain_core.identity.enrolment import AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges import cell_status
+from hetertrain_core.protocol.exchanges.cell_status import HeldAssignments, ReportWanted
+from hetertrain_core.protocol.frames import unpack
+from hetertrain_core.protocol.messages import Assignment, ReleaseState
+from hetertrain_core.releases.standing import ReasonCode
+from hetertrain_core.storage.files import write_whole
+from hetertrain_edge.shard import check_ins
+from hetertrain_edge.shard.settings import CellSettings
 from tests.support.builders import make_state, make_status
 from tests.support.cloud.centre import API, Centre
 from tests.support.cloud.control import code, say

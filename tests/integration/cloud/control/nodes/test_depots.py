@@ -4,14 +4,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Assignment
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.cell_status import HeldAssignments, ReportWanted, in_parts
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
-from hetertrain_cloud.server.listener import Listener
-from hetertrain_cloud.server.orders import Orders
+from hetertrain_cloud.server.leader.listener import Listener
+from hetertrain_cloud.server.leader.orders import Orders
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.cell_status import HeldAssignments, ReportWanted, in_parts
+from hetertrain_core.protocol.frames import pack, unpack
+from hetertrain_core.protocol.messages import Assignment
+from hetertrain_core.transport import mqtt
 from tests.support.builders import make_state
 from tests.support.cloud.centre import API, Centre
 from tests.support.cloud.control import JOB, enrol

@@ -10,15 +10,15 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from hetertrain.cli import main
-from hetertrain.config import load
-from hetertrain.doctor.checks_node import node_checks
-from hetertrain.errors import SettingsError
-from hetertrain.identity.security import read_certificate, read_key, utc_now
-from hetertrain.logging import silent_logger
-from hetertrain.ota.released import CALIBRATION
+from hetertrain._cli import main
+from hetertrain._cli.doctor.checks_node import node_checks
+from hetertrain._inference.released import CALIBRATION
+from hetertrain_cloud.control.access.pki.authority import Authority, write_server
 from hetertrain_cloud.control.db.tables import Node
-from hetertrain_cloud.control.pki.authority import Authority, write_server
+from hetertrain_core.base.config import load
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.identity.security import read_certificate, read_key, utc_now
 from hetertrain_vehicle.recording.recorder import Recorder
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.cloud.control import code

@@ -12,13 +12,13 @@ import pytest
 from cryptography import x509
 from sqlalchemy import select
 
-from hetertrain.errors import CredentialError
-from hetertrain.identity.enrolment import EARLY_RENEWAL_SHARE, is_renewal_due
-from hetertrain.wire.signing import RESERVED_NAMES
+from hetertrain_cloud.control.access.pki.authority import Authority, hosts_of, write_server
 from hetertrain_cloud.control.broker.access import Rights, node_rights
 from hetertrain_cloud.control.db.tables import Certificate
 from hetertrain_cloud.control.nodes import enrolment
-from hetertrain_cloud.control.pki.authority import Authority, hosts_of, write_server
+from hetertrain_core.base.errors import CredentialError
+from hetertrain_core.identity.enrolment import EARLY_RENEWAL_SHARE, is_renewal_due
+from hetertrain_core.identity.signing import RESERVED_NAMES
 from tests.support.cloud.centre import Centre
 from tests.support.cloud.control import JOB, Bench, code
 from tests.support.waiting import WAIT_SECONDS

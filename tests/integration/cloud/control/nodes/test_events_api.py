@@ -9,13 +9,13 @@ from fastapi.testclient import TestClient
 from sqlalchemy import func, select, text
 from sqlalchemy.exc import OperationalError
 
-from hetertrain.core.messages import Outcome
-from hetertrain.storage.store import WAIT_SECONDS
 from hetertrain_cloud.aggregator.refusals import RefusalLog
 from hetertrain_cloud.control.db.tables import NodeEvent
 from hetertrain_cloud.control.nodes import events
 from hetertrain_cloud.control.nodes.events import Event
 from hetertrain_cloud.store.history import open_store
+from hetertrain_core.protocol.messages import Outcome
+from hetertrain_core.storage.store import WAIT_SECONDS
 from tests.support.builders import note_version, refusal
 from tests.support.cloud.control import JOB, Bench, enrol, say
 

@@ -13,10 +13,10 @@ from fastapi.testclient import TestClient
 from sqlalchemy import event, select
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.errors import TransportError
 from hetertrain_cloud.control.broker.access import Rights
 from hetertrain_cloud.control.db.tables import Node
 from hetertrain_cloud.control.nodes import fleet
+from hetertrain_core.base.errors import TransportError
 from tests.support.builders import unmet_rule
 from tests.support.cloud.control import JOB, Bench, code, control_plane, enrol, say
 from tests.support.servers.postgres import Postgres, num_waiting

@@ -11,40 +11,41 @@ from dataclasses import replace
 import pytest
 from sqlalchemy import select
 
-from hetertrain.cli import main
-from hetertrain.core.exclusions import Exclusions
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import ReleaseState
-from hetertrain.core.policy import SYNC_PRESETS
-from hetertrain.core.results.evaluation import Headline, Result
-from hetertrain.core.results.outliers import Evidence
-from hetertrain.core.results.sample import place_of
-from hetertrain.errors import StoreError
-from hetertrain.service import ConnectionSettings
-from hetertrain.storage.store import FILE
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.evaluation import Candidate
-from hetertrain.wire.events import Outgoing
+from hetertrain._cli import main
 from hetertrain_cloud.aggregator.private.journal import replay_private
 from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.cluster import handover, member, outbox
 from hetertrain_cloud.control.broker.access import CONTROL
 from hetertrain_cloud.control.db.tables import Job, Release, Table
+from hetertrain_cloud.control.jobs.exclusion import exclusions_of
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.training.exclusion import exclusions_of
 from hetertrain_cloud.evaluation.groups_file import write_groups
 from hetertrain_cloud.evaluation.rounds import Entry, Rounds
-from hetertrain_cloud.operator import calls, forget_command
+from hetertrain_cloud.operator import calls
+from hetertrain_cloud.operator.access import forget_command
 from hetertrain_cloud.server import erasing
 from hetertrain_cloud.store import erasure, suspects
 from hetertrain_cloud.store.history import JobHistory, add_row
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.evaluation.evaluation import Headline, Result
+from hetertrain_core.evaluation.messages import Candidate
+from hetertrain_core.evaluation.outliers import Evidence
+from hetertrain_core.evaluation.sample import place_of
+from hetertrain_core.learning.policy import SYNC_PRESETS
+from hetertrain_core.link.service import ConnectionSettings
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exclusions import Exclusions
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.link_events import Outgoing
+from hetertrain_core.protocol.messages import ReleaseState
+from hetertrain_core.storage.store import FILE
+from hetertrain_core.transport import mqtt
 from tests.support.builders import make_state, make_update, note_results, refusal
 from tests.support.cloud.asked_fleet import Fleet
 from tests.support.cloud.clients import api_client
 from tests.support.cloud.control import JOB, code, enrol, say
-from tests.support.cloud.job_driver import LAYOUT, make_versions, start
+from tests.support.cloud.jobs.job_driver import LAYOUT, make_versions, start
 from tests.support.cloud.rollouts import Cloud
 from tests.support.paths import ROOT
 from tests.support.processes.cluster import Cluster

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from fastapi.testclient import TestClient
 
-from hetertrain.core.messages import NodeState
 from hetertrain_cloud.control.nodes.fleet import members_known
+from hetertrain_core.protocol.messages import NodeState
 from tests.support.builders import make_state, make_status
 from tests.support.cloud.control import Bench, enrol, say
 from tests.support.cloud.depot import relay

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from hetertrain.service import first_state
 from hetertrain_cloud.control.broker import rosters
 from hetertrain_cloud.control.db.tables import Cell, Node
+from hetertrain_core.link.service import first_state
 from tests.support.cloud.control import JOB, Bench
 
 NORTH = {"region": "north"}

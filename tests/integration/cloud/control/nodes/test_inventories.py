@@ -6,21 +6,21 @@ from types import SimpleNamespace
 
 import pytest
 
-from hetertrain.bundles import own_bundle
-from hetertrain.core.frames import pack
-from hetertrain.ota.machine import this_machine
-from hetertrain.ota.package_outline import Libraries
-from hetertrain.ota.packages import write_package
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
-from hetertrain.wire.inventory import Inventory
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.jobs.job_libraries import find_libraries, machine_of
 from hetertrain_cloud.control.stored_package import StoredPackage
-from hetertrain_cloud.control.training.job_libraries import find_libraries, machine_of
-from hetertrain_cloud.server.inventories import Inventories
-from hetertrain_cloud.server.listener import Listener
-from hetertrain_edge.relay.cell_questions import CellQuestions
-from hetertrain_vehicle.ota.own_inventory import OwnInventory
+from hetertrain_cloud.server.leader.inventories import Inventories
+from hetertrain_cloud.server.leader.listener import Listener
+from hetertrain_core.base.bundles import own_bundle
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.inventory import Inventory
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.releases.packages.machine import this_machine
+from hetertrain_core.releases.packages.package_outline import Libraries
+from hetertrain_core.releases.packages.packages import write_package
+from hetertrain_core.transport import mqtt
+from hetertrain_edge.relay.cell_queries import CellQuestions
+from hetertrain_vehicle.releases.own_inventory import OwnInventory
 from tests.support.builders import make_state
 from tests.support.cloud.control import TASK, enrol, say
 from tests.support.cloud.depot import relay

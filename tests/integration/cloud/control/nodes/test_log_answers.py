@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from hetertrain.core.frames import pack
-from hetertrain.wire import topics
-from hetertrain.wire.reports import LogLines
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.nodes.node_logs import ANSWER_SECONDS, NodeLogs
-from hetertrain_cloud.server.listener import Listener
+from hetertrain_cloud.server.leader.listener import Listener
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.exchanges.reports import LogLines
+from hetertrain_core.protocol.frames import pack
 from tests.support.builders import make_state
 from tests.support.cloud.control import Bench
 from tests.support.cloud.depot import relay

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from fastapi.testclient import TestClient
 
-from hetertrain.core.messages import NodeState
-from hetertrain.wire.reports import LogLines
 from hetertrain_cloud.control.nodes.node_logs import NodeLogs
+from hetertrain_core.protocol.exchanges.reports import LogLines
+from hetertrain_core.protocol.messages import NodeState
 from tests.support.builders import make_state
 from tests.support.cloud.control import Bench, code
 from tests.support.cloud.depot import relay

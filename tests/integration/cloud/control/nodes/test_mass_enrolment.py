@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from sqlalchemy import event
 
-from hetertrain_cloud.control.api.claims import ENROLMENTS_PER_MINUTE
-from hetertrain_cloud.server import orders
+from hetertrain_cloud.control.api.enrolment_tokens import ENROLMENTS_PER_MINUTE
+from hetertrain_cloud.server.leader import orders
 from tests.support.cloud.control import Bench, code, enrol
 from tests.support.simulation.years import Years
 

@@ -5,14 +5,14 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from hetertrain.core.frames import pack
-from hetertrain.core.messages import NodeState
-from hetertrain.core.reasons import Code, Coded, reasons_in
-from hetertrain.core.rules.eligibility import parse_rules
-from hetertrain.wire import topics
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.nodes.live import LiveFleet
-from hetertrain_cloud.server.listener import Listener
+from hetertrain_cloud.server.leader.listener import Listener
+from hetertrain_core.base.reasons import Code, Coded, reasons_in
+from hetertrain_core.protocol import topics
+from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.messages import NodeState
+from hetertrain_core.protocol.rules.eligibility import parse_rules
 from hetertrain_edge.local_trainer import LocalTrainer
 from hetertrain_vehicle.rules.permission import unmet
 from tests.support.cloud.control import enrol, say
@@ -130,7 +130,7 @@ def test_a_job_cannot_ask_for_a_label_that_no_node_can_have_but_a_stored_one_ope
 
 
 def test_a_gateways_local_trainer_has_a_code_while_it_does_not_run(monkeypatch):
-    monkeypatch.setattr("hetertrain.child_process.ChildProcess.poll", lambda *_: "")
+    monkeypatch.setattr("hetertrain_core.base.child_process.ChildProcess.poll", lambda *_: "")
     trainer = LocalTrainer((), MagicMock())
     assert reasons_in(trainer.state) == {"trainer_starting": ()}
     trainer.poll(0.0)

@@ -5,13 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from hetertrain.cli import main
-from hetertrain.core.frames import unpack
+from hetertrain._cli import main
 from hetertrain_cloud.console.screens import node, overview
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.operator import calls
-from hetertrain_cloud.server.orders import Orders
+from hetertrain_cloud.server.leader.orders import Orders
+from hetertrain_core.protocol.frames import unpack
 from tests.support.builders import make_state
 from tests.support.cloud.clients import api_client
 from tests.support.cloud.console import visit

@@ -4,12 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from hetertrain.transport import mqtt
-from hetertrain.wire import topics
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
-from hetertrain_cloud.server import repeats
-from hetertrain_cloud.server.listener import Listener
-from hetertrain_cloud.server.orders import Orders
+from hetertrain_cloud.server.leader import repeats
+from hetertrain_cloud.server.leader.listener import Listener
+from hetertrain_cloud.server.leader.orders import Orders
+from hetertrain_core.protocol import topics
+from hetertrain_core.transport import mqtt
 from tests.support.builders import make_state
 from tests.support.cloud.control import JOB, enrol
 

@@ -6,20 +6,20 @@ from dataclasses import replace
 import pytest
 
 from hetertrain import __version__
-from hetertrain.core.frames import unpack
-from hetertrain.core.messages import Assignment, ReleaseState, WantedJob
-from hetertrain.core.private import restate
-from hetertrain.core.tiers import TIERS
-from hetertrain.logging import silent_logger
-from hetertrain.ota.field_error import Window
-from hetertrain.ota.signed_states import with_signature
-from hetertrain.wire.node.uplink import Uplink
 from hetertrain_cloud.control.api.system import _streamed
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.findings.diagnosis import explain
 from hetertrain_cloud.control.nodes.job_news import Part
 from hetertrain_cloud.control.nodes.live import LiveFleet
-from hetertrain_vehicle.ota.assignment import Choice
+from hetertrain_core.base.logging import silent_logger
+from hetertrain_core.learning.tiers import TIERS
+from hetertrain_core.link.uplink.uplink import Uplink
+from hetertrain_core.protocol.frames import unpack
+from hetertrain_core.protocol.messages import Assignment, ReleaseState, WantedJob
+from hetertrain_core.protocol.private import restate
+from hetertrain_core.releases.canary.production_error import Window
+from hetertrain_core.releases.signed_states import with_signature
+from hetertrain_vehicle.releases.assignment import Choice
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.builders import make_state
 from tests.support.cloud.control import enrol, say

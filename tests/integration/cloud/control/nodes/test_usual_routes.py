@@ -2,11 +2,11 @@
 
 import pytest
 
-from hetertrain.wire.cells import rank_key
 from hetertrain_cloud.server import exclusions
+from hetertrain_core.protocol.exchanges.shards import rank_key
 from tests.support.cloud.centre import API, Centre
 from tests.support.cloud.control import enrol
-from tests.support.cloud.reported_job import ReportedJob
+from tests.support.cloud.jobs.reported_job import ReportedJob
 
 SOUND, FAULTY = ("a", "b", "c"), "d"
 FIRST, SECOND, THIRD = sorted(("s1", "s2", "s3"), key=lambda shard: rank_key(shard, FAULTY))

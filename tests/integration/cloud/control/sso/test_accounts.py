@@ -5,9 +5,9 @@ from contextlib import closing
 import pytest
 from sqlalchemy import delete
 
+from hetertrain_cloud.control.access.users import ROLES
 from hetertrain_cloud.control.db.tables import Session, Token, User
 from hetertrain_cloud.control.upkeep.release_files import export_next
-from hetertrain_cloud.control.users import ROLES
 from tests.support.cloud.control import PASSWORD, code
 from tests.support.cloud.releases import PATH, client, create, sign, weights_only
 from tests.support.cloud.sso import URL, Company, me, refusal

@@ -5,10 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from hetertrain_cloud.control import users
+from hetertrain_cloud.control.access import users
+from hetertrain_cloud.control.access.sso.provider import Provider
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
 from hetertrain_cloud.control.db.tables import User
-from hetertrain_cloud.control.sso.provider import Provider
 from tests.support.cloud.control import code, control_plane
 from tests.support.cloud.sso import Company, me, refusal
 from tests.support.servers.oidc import SECRET

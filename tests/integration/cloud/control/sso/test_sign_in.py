@@ -8,13 +8,13 @@ import httpx2
 import pytest
 
 from hetertrain_cloud.console.sso import ATTEMPTS_MAX, START
+from hetertrain_cloud.control.access.sso.provider import check_metadata
+from hetertrain_cloud.control.access.sso.relying_party import RelyingParty
+from hetertrain_cloud.control.access.sso.sign_in import WAITING_MAX
+from hetertrain_cloud.control.access.users import ROLES, digest_of
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
 from hetertrain_cloud.control.db.problems import ProblemError
-from hetertrain_cloud.control.sso.provider import check_metadata
-from hetertrain_cloud.control.sso.relying_party import RelyingParty
-from hetertrain_cloud.control.sso.sign_in import WAITING_MAX
 from hetertrain_cloud.control.sso_settings import DISCOVERY_PATH
-from hetertrain_cloud.control.users import ROLES, digest_of
 from tests.support.cloud.control import code
 from tests.support.cloud.sso import me, refusal
 from tests.support.waiting import WAIT_SECONDS

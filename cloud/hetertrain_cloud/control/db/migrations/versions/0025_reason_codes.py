@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlalchemy as sa
 from alembic import op
 
-from hetertrain.ota.phrases import codes_of
+from hetertrain_core.releases.phrases import codes_of
 
 revision = "0025"
 down_revision = "0024"

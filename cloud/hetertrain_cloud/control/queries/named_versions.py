@@ -1,0 +1,40 @@
+"""Finds the versions that ``best`` and ``latest`` stand for."""
+
+from __future__ import annotations
+
+from hetertrain_cloud.control.db.problems import conflict
+from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.jobs.headline import direction_remedy, why_no_best
+from hetertrain_cloud.control.jobs.models import kept
+from hetertrain_cloud.control.queries.job_results import JobResults
+from hetertrain_cloud.control.stores import Stores
+from hetertrain_cloud.schemas.fields import VersionName
+
+
+def version_number(stores: Stores, name: str, version: VersionName) -> int:
+    """Return the number of a job's version. ``latest`` is the newest whose model is saved, so that
+    it names the same version for a look at its metrics as for a download.
+
+    Raises:
+        ProblemError: 404, the job is unknown; 409, no version has that name yet.
+    """
+    if isinstance(version, int):
+        return version
+    job = stores.database.find(Job, name)
+    if version == "best":
+        return best_version(name, JobResults(stores, job))
+    if not (saved := kept(stores.models(name))):
+        raise conflict("nothing_saved", f"{name} has saved no version yet: start it first")
+    return max(saved)
+
+
+def best_version(name: str, history: JobResults) -> int:
+    """Return a job's best version, or raise a ``ProblemError`` (409) that says why it has none."""
+    if metric := history.undirected:
+        text = f"{why_no_best(name, metric)}. {direction_remedy(name)}"
+        raise conflict("direction_unknown", text)
+    if (version := history.best()) is None:
+        other = f", or run hetertrain version evaluate {name}" * (history.subject is not None)
+        text = f"{name} has no best version: name one by its number or as latest{other}"
+        raise conflict("nothing_measured", text)
+    return version

@@ -1,0 +1,241 @@
+"""Compares a version with the releases that it would replace, by stored held-out results.
+
+Held-out data changes, so the evidence depends on when the two models were measured:
+
+- In one round of a job, they have the same data.
+- Otherwise, the data counts as *alike* if it has as many examples, no job has noticed a drift, and
+  vehicles have measured both within a day.
+- On any other data, drift can explain a greater error, unless it is gross and the earlier one.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Literal
+
+from sqlalchemy import select
+
+from hetertrain_cloud.control.db.tables import Job, Node, Release
+from hetertrain_cloud.control.jobs.groups import VALUES_MAX
+from hetertrain_cloud.control.queries.job_results import JobResults, PrivateRecord
+from hetertrain_cloud.control.releases.create.lineage import line_of
+from hetertrain_cloud.control.releases.released_versions import in_use, releases_of, stands_for
+from hetertrain_cloud.control.releases.releases import NewRelease, labels_for
+from hetertrain_cloud.control.stores import Stores
+from hetertrain_cloud.decisions.divergence import Score
+from hetertrain_cloud.store.records.comparison_record import Compared, read_comparison
+from hetertrain_core.evaluation.comparison import EXAMPLES_TOLERANCE, has_same_data
+from hetertrain_core.evaluation.deficit import TOLERANCE, Deficits, deficit_between, deficits_of
+from hetertrain_core.evaluation.evaluation import Headline, Result
+
+Data = Literal["same", "alike", "later"]
+Labels = Mapping[str, str]
+TOLERANCES: dict[Data, float] = {"same": TOLERANCE, "alike": 1.25, "later": 3.0}
+"""The multiple of the release's error that is never refused, by the data that it was found on."""
+ALIKE_SECONDS = 86_400.0
+
+
+@dataclass(frozen=True, slots=True)
+class Contest:
+    """How a version compares with one release, on the vehicles in which it would replace that."""
+
+    release: Release
+    data: Data = "same"
+    deficits: Deficits | None = None
+    """None: the two have no comparable results."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Measured:
+    """What is stored of one model's headline metric."""
+
+    values: tuple[float, ...]
+    """The fleet's figure in each of its forms, or the ends of a private figure's interval."""
+    source: str
+    nodes: int
+    examples: int
+    at: float
+    """When it was measured, as far as that is known, in seconds since 1970."""
+    has_drifted: bool = False
+    results: Mapping[str, Result] = field(default_factory=dict)
+    compared: Compared | None = None
+    """Its part in its job's newest comparison."""
+    beside_best: tuple[int, float] | None = None
+    """The best version that it lost to, with that version's score on the same data."""
+
+
+def contests(
+    stores: Stores, job: Job, headline: Headline, wanted: NewRelease, version: int, digest: str
+) -> Iterator[Contest]:
+    """Compare a version with each release in use that has other weights, and that it replaces."""
+    history = JobResults(stores, job)
+    with stores.database.read() as transaction:
+        labels = labels_for(transaction, wanted)
+        replaced = in_use(line_of(transaction, wanted.model or job.name), labels)
+        jobs = {
+            each.name: owner
+            for each in replaced
+            if (owner := transaction.get(Job, each.job)) and each in releases_of(transaction, owner)
+        }
+        rows = transaction.execute(select(Node.name, Node.labels).where(Node.state == "active"))
+        fleet = {name: own for name, own in rows if labels.items() <= own.items()}
+    new = _stored(history, headline, version, digest)
+    for release in replaced:
+        nodes = {n: own for n, own in fleet.items() if release.labels.items() <= own.items()}
+        fleet = {n: own for n, own in fleet.items() if n not in nodes}
+        owner = jobs.get(release.name)
+        is_own = owner is not None and owner.name == job.name
+        is_copy = stands_for(job, release)
+        if digest == release.origin.digest or (is_copy and not version):
+            continue
+        if wanted.other_interface and not is_own:
+            continue  # Models with other inputs or outputs solve another problem.
+        # A fleet's figure says nothing about a part of that fleet.
+        is_whole = (labels | release.labels).items() <= job.specification["eligible_labels"].items()
+        found = None
+        if new is not None:
+            pair = _Pairing(release, headline, nodes, is_whole)
+            old = _of_release(stores, owner, headline, release)
+            if is_own and old:
+                found = pair.in_one_round(new, old, release.version)
+            elif is_copy and (copy := _stored(history, headline, 0)):
+                found = pair.in_one_round(new, copy, 0)
+            if old and not found:
+                found = pair.apart(new, old)
+        yield found or Contest(release)
+
+
+@dataclass(frozen=True, slots=True)
+class _Pairing:
+    """Finds the results of a version and a release that can be compared."""
+
+    release: Release
+    headline: Headline
+    nodes: Mapping[str, Labels]
+    is_whole: bool
+
+    def in_one_round(self, new: _Measured, old: _Measured, rival: int) -> Contest | None:
+        """Compare two versions of one job on the same data; ``rival`` is the old one's number."""
+        if new.compared and old.compared:
+            first = new.compared.request, old.compared.request
+            # The next round may have replaced a node's results, and then both or neither count.
+            nodes = {
+                node
+                for node, ours, theirs in self._pairs(new, old)
+                if ((ours.request or 0) > first[0]) == ((theirs.request or 0) > first[1])
+                and min((ours.request or 0) - first[0], (theirs.request or 0) - first[1]) >= 0
+                and (ours.failure or has_same_data(ours, theirs))
+            }
+            if found := self._on_nodes("same", new, old, nodes):
+                return found
+            if new.compared.score and old.compared.score:
+                return self._of_values(
+                    "same", new, new.compared.score.value, old.compared.score.value
+                )
+        if new.beside_best and new.beside_best[0] == rival and new.values:
+            return self._of_values("same", new, new.values[0], new.beside_best[1])
+        return None
+
+    def apart(self, new: _Measured, old: _Measured) -> Contest | None:
+        """Compare two models that were measured at different times."""
+        if new.source != old.source:
+            return None
+        is_steady = not (new.has_drifted or old.has_drifted) and (
+            new.source == "cloud" or abs(new.at - old.at) <= ALIKE_SECONDS
+        )
+        pairs = list(self._pairs(new, old))
+        alike = {n for n, ours, theirs in pairs if ours.failure or has_same_data(ours, theirs)}
+        if is_steady and (found := self._on_nodes("alike", new, old, alike)):
+            return found
+        is_earlier = new.at < old.at
+        if is_earlier and (found := self._on_nodes("later", new, old, {n for n, *_ in pairs})):
+            return found
+        is_alike = is_steady and not pairs and new.nodes == old.nodes
+        is_alike &= abs(new.examples - old.examples) <= EXAMPLES_TOLERANCE * old.examples
+        if not ((is_alike or is_earlier) and new.values and old.values):
+            return None
+        ours, theirs = (sorted(each.values, key=self.headline.score) for each in (new, old))
+        return self._of_values("alike" if is_alike else "later", new, ours[-1], theirs[0])
+
+    def _pairs(self, new: _Measured, old: _Measured) -> Iterator[tuple[str, Result, Result]]:
+        for node in self.nodes.keys() & new.results.keys() & old.results.keys():
+            yield node, new.results[node], old.results[node]
+
+    def _on_nodes(
+        self, data: Data, new: _Measured, old: _Measured, nodes: set[str]
+    ) -> Contest | None:
+        answered = (len(self.nodes.keys() & each.results.keys()) for each in (new, old))
+        # Two samples of a large fleet have few nodes in common, which are enough.
+        if len(nodes) < min(3, *answered):
+            return None
+        by_label: defaultdict[str, dict[str, set[str]]] = defaultdict(dict)
+        for node in nodes:
+            for key, value in self.nodes[node].items():
+                by_label[key].setdefault(f"{key}={value}", set()).add(node)
+        kept = (each for each in by_label.values() if len(each) <= VALUES_MAX)
+        groups = {label: names for each in kept for label, names in each.items()}
+        ours, theirs = ({node: each.results[node] for node in nodes} for each in (new, old))
+        found = deficits_of(self.headline, ours, theirs, groups)
+        return Contest(self.release, data, found) if found else None
+
+    def _of_values(self, data: Data, new: _Measured, ours: float, theirs: float) -> Contest | None:
+        if not self.is_whole and new.source != "cloud":
+            return None
+        nodes = 0 if new.source == "cloud" else max(new.nodes, 1)
+        found = deficit_between(self.headline, ours, theirs, examples=new.examples, nodes=nodes)
+        return Contest(self.release, data, Deficits(found))
+
+
+def _of_release(
+    stores: Stores, owner: Job | None, headline: Headline, release: Release
+) -> _Measured | None:
+    """Return a release's newest results, or the figure that it was released with."""
+    origin = release.origin
+    if owner and (
+        found := _stored(JobResults(stores, owner), headline, release.version, origin.digest)
+    ):
+        return found
+    if not (origin.evaluation and (figure := origin.evaluation.figures.get(headline.name))):
+        return None
+    ends = figure.private and (figure.private.mean.low, figure.private.mean.high)
+    return _Measured(
+        values=ends or (figure.mean,),
+        source=origin.evaluation.source,
+        nodes=figure.nodes,
+        examples=figure.examples,
+        at=release.created_at.timestamp(),
+    )
+
+
+def _stored(
+    history: JobResults, headline: Headline, version: int, digest: str | None = None
+) -> _Measured | None:
+    """Return a version's results, if they are complete and of the model with this digest."""
+    record, row = history.evaluations([version]).get(version), history.row(version)
+    if record is None or not record.is_complete or digest not in (None, record.digest):
+        return None
+    figure, comparison = record.summary.figures.get(headline.name), read_comparison(history)
+    values: tuple[float, ...] = (Score.from_figure(figure).value, figure.mean) if figure else ()
+    if figure and isinstance(record, PrivateRecord):
+        mean = record.estimates[headline.name].mean
+        values = mean.low, mean.high
+    results = history.results(version) if record.source == "nodes" else []
+    compared, best = comparison.of(version) if comparison else None, history.best()
+    # A best version that is older than this one was the best when this one was evaluated.
+    has_lost = best is not None and best < version
+    return _Measured(
+        values=values,
+        source=record.source,
+        nodes=figure.nodes if figure else 0,
+        examples=figure.examples if figure else 0,
+        at=comparison.at if comparison and compared else float(row["at"]) if row else 0.0,
+        has_drifted=bool(comparison and comparison.drifted_at),
+        # A stored result without a request is of the node's own copy of a version.
+        results={
+            r.node: r for r in results if r.node not in record.left_out and r.request is not None
+        },
+        compared=compared,
+        beside_best=(best or 0, record.rival) if has_lost and record.rival is not None else None,
+    )

@@ -1,0 +1,86 @@
+"""A new release's interface, and how it differs from that of an earlier release."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from safetensors import safe_open
+
+from hetertrain._export import WEIGHTS
+from hetertrain._sandbox.signature import folder_signature, main_graph, read_signature
+from hetertrain._task.names import Names
+from hetertrain_cloud.store.file_store import FileStore
+from hetertrain_core.base.errors import TaskError
+from hetertrain_core.protocol.signals.declaration import SignalInput
+from hetertrain_core.releases import interface
+from hetertrain_core.releases.release import Manifest
+
+
+def declare(exported: Path, names: Names) -> dict[str, Any]:
+    """Return an export's interface for its manifest. A long one also becomes one of its files.
+
+    Raises:
+        OSError: the disk is full or broken.
+        TaskError: the task has exported a file of that name.
+    """
+    whole = {key: list(getattr(names, key)) for key in interface.NAMES} | folder_signature(exported)
+    if (short := interface.shortened(whole)) != whole:
+        try:
+            with (exported / interface.FILE).open("x", encoding="utf-8") as file:
+                file.write(interface.compact(whole))
+        except FileExistsError:
+            raise TaskError(
+                f"the release needs the name {interface.FILE}: rename that file"
+            ) from None
+    return short
+
+
+def declared_differences(new: SignalInput | None, old: SignalInput | None) -> Iterator[str]:
+    """Name each part in which two declarations of signals differ."""
+    if new is None or old is None:
+        if new != old:
+            yield "it declares no signals" if new is None else "only it declares signals"
+        return
+    ours, theirs = new.model_dump(mode="json"), old.model_dump(mode="json")
+    for name in ours:
+        if ours[name] != theirs[name]:
+            yield f"{name} is {ours[name]} instead of {theirs[name]}"
+
+
+def name_differences(new: interface.Interface, old: Manifest) -> Iterator[str]:
+    """Name the changes to the names that an earlier release has, beyond those of its ``input``."""
+    keys = ("classes",) if old.input else interface.NAMES
+    known = {key: value for key in keys if (value := (old.interface or {}).get(key))}
+    return interface.differences(new, known)
+
+
+def file_differences(exported: Path, old: Manifest, files: FileStore) -> Iterator[str]:
+    """Name the files, inputs and outputs in which an export differs from an earlier release.
+
+    Without a graph, the application builds the model itself, so the weights' tensors must agree.
+    """
+    main = main_graph(list(old.files)) or WEIGHTS
+    for name in old.files:
+        if not (exported / name).is_file() and name not in {WEIGHTS, interface.FILE} - {main}:
+            yield f"it lacks the file {name}"
+    if main not in old.files or not (exported / main).is_file():
+        return
+    try:
+        if (path := files.fetch(old.files[main].sha256)) is None:
+            raise TaskError("the earlier one is no longer kept")
+        if main == WEIGHTS:
+            yield from interface.tensor_differences(
+                "tensor", *map(_tensors, (exported / main, path))
+            )
+        else:
+            yield from interface.differences(*map(read_signature, (exported / main, path)))
+    except Exception as error:  # The parser's errors have no common base.
+        yield f"{main} cannot be compared ({error})"
+
+
+def _tensors(path: Path) -> dict[str, str]:
+    with safe_open(path, "numpy") as file:
+        parts = {each: file.get_slice(each) for each in sorted(file.keys())}
+        return {name: f"{part.get_dtype()} {part.get_shape()}" for name, part in parts.items()}

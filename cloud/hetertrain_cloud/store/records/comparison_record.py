@@ -1,0 +1,72 @@
+"""A job's newest comparison of its models on the same data, as its history keeps it.
+
+It names no node, so erasing a vehicle leaves it as it is.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from pydantic import TypeAdapter
+
+from hetertrain_cloud.decisions.divergence import Score
+from hetertrain_cloud.store.history import JobHistory
+from hetertrain_core.evaluation.comparison import Gain
+
+COMPARISON_NOTE = "comparison"
+STALE_SECONDS = 14 * 86_400.0
+"""An older comparison says too little about the present data to justify a release."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Compared:
+    """One model's part in a comparison."""
+
+    version: int
+    digest: str
+    request: int
+    """The number of the request that its nodes' results answer; 0: the cloud evaluated it."""
+    figure: float | None
+    """Its headline metric on the comparison's data; None: it has no finite value."""
+    score: Score | None
+    """The same in the form by which drift is judged."""
+    first: Score | None
+    """That score when the model was first evaluated."""
+    has_drifted: bool
+    """The model is clearly worse than it first was, so the data has changed."""
+    gain: Gain | None
+    """The best version's gain over this model; None: too few nodes have comparable results."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    """The newest candidate, the best version and the released ones, on the same held-out data."""
+
+    at: float
+    """When it was completed, in seconds since 1970."""
+    best: int
+    models: tuple[Compared, ...]
+    drifted_at: int = 0
+    """The first version that was evaluated after the newest drift; 0: there was no drift."""
+
+    def of(self, version: int) -> Compared | None:
+        """Return a version's part; None: it was not compared."""
+        return next((each for each in self.models if each.version == version), None)
+
+
+_COMPARISON = TypeAdapter(Comparison)
+
+
+def write_comparison(comparison: Comparison) -> str:
+    """Return the text of the note ``COMPARISON_NOTE``."""
+    return _COMPARISON.dump_json(comparison).decode()
+
+
+def parse_comparison(text: str | None) -> Comparison | None:
+    """Return the comparison in that note; None: the note is missing or was cleared."""
+    return _COMPARISON.validate_json(text) if text else None
+
+
+def read_comparison(history: JobHistory) -> Comparison | None:
+    """Return a job's newest complete comparison; None: it has none."""
+    return parse_comparison(history.notes([COMPARISON_NOTE]).get(COMPARISON_NOTE))

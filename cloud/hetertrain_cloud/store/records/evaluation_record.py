@@ -1,0 +1,35 @@
+"""A version's evaluation as the job's history keeps it, and as every reader gets it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from hetertrain_core.evaluation.evaluation import Summary
+
+Source = Literal["cloud", "nodes"]
+ENTRIES_KEPT = 4
+"""The newest candidates keep their files and take late answers, beside the incumbent."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Record:
+    """What was found of one version, on the cloud's held-out data or on the nodes'."""
+
+    version: int
+    source: Source
+    digest: str
+    """Of the model that was evaluated: usually the average of recent versions."""
+    summary: Summary
+    is_complete: bool = True
+    """Enough nodes have answered."""
+    is_open: bool = False
+    """Nodes are still asked, so the figures may change."""
+    needed: int = 1
+    num_absent: int = 0
+    absent: tuple[str, ...] = ()
+    """The first nodes of the roster that have not answered."""
+    left_out: tuple[str, ...] = ()
+    """Nodes whose results are stored, and no part of the summary."""
+    rival: float | None = None
+    """The best version's headline ``Score`` on the same data; None: it is not known."""

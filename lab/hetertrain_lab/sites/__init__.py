@@ -1,1 +1,0 @@
-"""Sites on one machine, for tests and benchmarks."""

@@ -1,0 +1,156 @@
+"""Reads the unit in a signal's name, as in ``Max CP mV``, ``speed_m_s`` or ``packTempF``.
+
+Many units are also words or labels, such as ``F`` for front. Such an ending counts only if it is a
+unit of the requested quantity, and if no other signal shows it to be a label, as ``Temp R`` does.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from functools import lru_cache
+
+from hetertrain._data.logs.log import Log, Signal
+from hetertrain._data.signals.units import is_same_unit, is_unit, standard_unit, units_like
+from hetertrain_core.base.errors import LogError, SignalError
+
+_SEPARATORS = " _-.,:;*|/()[]{}<>"
+_SEPARATOR = f"[{re.escape(_SEPARATORS)}]"
+_GAP = re.compile(f"{_SEPARATOR}+")
+_JOINED = r"(?i:(?=(?:k?mph|kph|kmh)$)|(?<=temp)(?=[cf]$))|(?<=[A-Z\d])(?=mV$)"
+"""The places where a unit is clear without a separator, as in ``speedmph`` and ``Cell1mV``."""
+_WORD_START = re.compile(
+    f"(?:^|(?<={_SEPARATOR})|(?<=[a-z])(?=[A-Z])|(?=[°º℃℉%])|{_JOINED})(?!{_SEPARATOR}|$)"
+)
+_ALSO_WORDS = re.compile(
+    r"(?:(?:[a-z1]|mins?|minute|in|atm|volt|amp|bar|ps|hp|pa|cc|lb|k[nt]|m[ilmsgw]|ft|ah|[unw]s"
+    r"|rad|foot|sec|second|hr|hour|[dr]ps|o[cf]|meter|nm)(?:[ _.-]|$))+",
+    re.IGNORECASE,
+)
+"""Units that are also words, labels or abbreviations, and sequences of them such as ``l_min``."""
+_DOUBTFUL = re.compile(
+    r".|.*\b(min|in|atm|volt|amp|t)|(?!.*(curr|amp|strom|\bi\b)).*\ba|.*phase.*\b[avw]"
+    r"|.*(t[iy]re|wheel|brake|axle|disc|rotor|motor|inverter|damper|seat).*\bf"
+    r"|.*(sensor|probe|channel|zone) [cfgkm]"
+)
+"""Names, as words in lower case, whose last word is as likely no unit."""
+_OTHER_LABELS = {"f": "r|b|e|h|rear", "a": "b", "c": "b", "k": "j|l", "l": "r", "m": "l|n|r"}
+_OTHER_LABELS |= {"g": "f|h", "v": "u", "w": "u", "min": "max|mean|avg", "in": "out"}
+"""An ending is a label if another signal's name has one of these in its place."""
+_QUALIFIER = re.compile(r"|\d+|[xyz]|avg|mean|min|max|raw|filt\w*")
+"""What may follow even a unit that is also a word, as in ``accel_g_x``."""
+_DENOMINATOR = re.compile(r".*\b(per \S+|(k?wh|m?l|k?g|100) (km|miles?|kwh))")
+_UNCONVERTED = re.compile(r"\b(gal|gallons?|mpg|gp[hm])$")
+_WORDS_MAX = 4
+"""The longest spelling of a unit, such as ``meters per second squared``."""
+
+
+@lru_cache(maxsize=16_384)
+def unit_in_name(name: str) -> str:
+    """Return the unit that a name ends in, if that ending can be nothing else."""
+    for _, ending, unit in _endings(name):
+        if unit:
+            is_whole = " per " in _words(ending) or not _DENOMINATOR.fullmatch(_words(name))
+            return unit if is_whole and not _ALSO_WORDS.fullmatch(ending) else ""
+    return ""
+
+
+def stored_unit(log: Log, signal: Signal, name: str, wanted: str, given: str) -> str:
+    """Return the unit from which a signal is converted, or no text if it needs no conversion.
+
+    Args:
+        log: the signal's log.
+        signal: the signal.
+        name: the name by which it was requested.
+        wanted: the requested unit, if any.
+        given: its entry in ``stored_units``, if any.
+
+    Raises:
+        LogError: the log leaves the unit in doubt.
+        SignalError: the unit is one of another quantity.
+    """
+    unit, remedy = signal.unit, f"pass stored_units={{{name!r}: UNIT}}"
+    is_stated = bool(unit) and unit != unit_in_name(signal.name)
+    fits = bool(unit) and (standard_unit(unit) in units_like(wanted) or is_same_unit(unit, wanted))
+    if given and not (is_stated and fits and is_unit(unit)):
+        return given
+    # A live signal has no unit, so the name of its recording must not give it one.
+    if fits or not wanted or log.kind == "recording":
+        return unit
+    if is_stated:
+        if " or " in unit or unit[0].isdigit():
+            raise LogError(f"its header gives {name!r} the unit {unit!r}: {remedy}").ambiguous()
+        raise SignalError(
+            f"{name!r} is in {unit!r}, which cannot be converted to {wanted!r}: if that unit is "
+            f"wrong or has another spelling, {remedy}"
+        )
+    found, is_certain = _readings(log, signal.name, wanted)
+    if all(is_same_unit(each, wanted) for each in found):
+        # The name may give only a part of the unit, as ``temp_deg`` does.
+        is_part = not unit or _fold(standard_unit(wanted)).startswith(_fold(standard_unit(unit)))
+        if found or is_part or _fold(signal.name).endswith(_fold(wanted)):
+            return ""
+        raise SignalError(
+            f"{name!r} is in {unit!r} by its name, which cannot be converted to {wanted!r}: if the "
+            f"name misleads, {remedy}"
+        )
+    # The signals of other formats are also read live, where their names give no unit.
+    if is_certain and len(found) == 1 and log.kind == "table":
+        return found[0]
+    raise LogError(
+        f"the name of {name!r} may mean that it is in {' or '.join(found)}, and not in {wanted}: "
+        f"{remedy}"
+    ).ambiguous()
+
+
+def _readings(log: Log, name: str, wanted: str) -> tuple[list[str], bool]:
+    """Return the units of the requested quantity that a name may state, and whether it does."""
+    if gallons := _UNCONVERTED.search(_words(name)):
+        return [wanted if _fold(wanted).startswith(gallons[0][:3]) else gallons[0]], False
+    similar = units_like(wanted)
+    for end in (len(name), *reversed([gap.start() for gap in _GAP.finditer(name)])):
+        rest = _words(name[end:])
+        for stem, ending, unit in _endings(name[:end]):
+            is_word = bool(_ALSO_WORDS.fullmatch(ending))
+            found, is_whole = _meanings(name, ending, standard_unit(unit), similar)
+            if found and (not is_word or _QUALIFIER.fullmatch(rest) or name[end] in ")]"):
+                if other := _OTHER_LABELS.get(ending.casefold()):
+                    sibling = re.compile(f"{re.escape(stem)} ({other}) ?{re.escape(rest)}")
+                    if any(sibling.fullmatch(_words(each.name)) for each in log.signals):
+                        return [], False
+                is_doubtful = (
+                    ending.isalpha() and is_word and _DOUBTFUL.fullmatch(_words(name[:end]))
+                )
+                # The unit in ``time_to_10_km_sign`` belongs to the number.
+                return found, is_whole and not is_doubtful and not (rest and stem[-1:].isdigit())
+            if unit and not is_word:
+                break
+    return [], False
+
+
+def _endings(name: str) -> Iterator[tuple[str, str, str]]:
+    """Yield a name's first words, the rest, and the unit that the rest spells. Longest is first."""
+    name = name.rstrip(_SEPARATORS)
+    for start in [each.start() for each in _WORD_START.finditer(name)][-_WORDS_MAX:]:
+        ending = name[start:]
+        if not re.fullmatch(r"[cmk][ _.-](?!s)\w{1,3}", ending):  # In dist_c_m, c is no prefix.
+            spellings = (_GAP.sub("/", ending), ending.replace("_", ""), ending, _words(ending))
+            yield _words(name[:start]), ending, next(filter(is_unit, spellings), "")
+
+
+def _meanings(name: str, ending: str, unit: str, similar: list[str]) -> tuple[list[str], bool]:
+    """Return those of some units that an ending may stand for, and whether it spells all of one."""
+    if unit in similar and not (name.isupper() or name.islower()):
+        return [unit], True
+    if found := [each for each in similar if _fold(each) == _fold(ending) or each == unit]:
+        return found[:1] if is_same_unit(found[0], found[-1]) else found, True
+    starts = (f"{unit}/", f"{unit}2") if len(unit) > 1 else ()
+    return [each for each in similar if each.startswith(starts)][:1], False
+
+
+def _words(name: str) -> str:
+    return _GAP.sub(" ", re.sub("(?<=[a-z])(?=[A-Z])", " ", name)).strip().casefold()
+
+
+def _fold(text: str) -> str:
+    return _GAP.sub("", text).casefold()

@@ -1,0 +1,136 @@
+"""A Parquet table for ``read_table`` and ``read_columns``. Its numbers never become text."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from hetertrain._data.csv_file.body import check_width
+from hetertrain._data.csv_file.cells import Mark
+from hetertrain._data.csv_file.column import Coded, CodedColumn, Column, Floats, Positions, Rule
+from hetertrain._data.csv_file.survey import Survey
+from hetertrain_core.base.errors import TableError
+from hetertrain_core.base.text import printable
+
+
+def is_parquet(path: Path) -> bool:
+    """Tell by its name whether a table is in Parquet."""
+    return path.suffix.lower() in (".parquet", ".pq")
+
+
+def read_parquet(path: Path) -> Any:
+    """Return a file as a ``pyarrow.Table``.
+
+    Raises:
+        TableError: it is unreadable, or pyarrow is missing.
+    """
+    try:
+        from pyarrow import ArrowException, parquet
+    except ImportError as error:
+        raise TableError(f"reading {path} needs pyarrow: pip install pyarrow") from error
+    try:
+        table = parquet.read_table(path)
+    except (OSError, ArrowException) as error:
+        raise TableError(f"cannot read the table {path}: {error!r}") from error
+    check_width(path, 1, table.num_columns)
+    return table
+
+
+def survey_parquet(table: Any, decimal: Mark | None) -> Survey:
+    """Survey a ``pyarrow.Table``."""
+    columns = list(map(_column, table.columns))
+    typed = {index for index, each in enumerate(columns) if isinstance(each, TypedColumn)}
+    return Survey(columns, np.arange(1, len(table) + 1), decimal, typed=typed)
+
+
+def python_values(path: Path, name: str, cells: Any) -> list[Any]:
+    """Return the cells of a ``pyarrow.ChunkedArray``.
+
+    Raises:
+        TableError: they cannot be converted, as with an unknown time zone.
+    """
+    try:
+        return list(cells.to_pylist())
+    except _conversion_errors() as error:
+        # That error's message quotes a byte of the cell.
+        cause = "its text is not UTF-8" if isinstance(error, UnicodeError) else str(error)
+        text = f"{path}: cannot read the column {name!r} of type {cells.type}: {cause}"
+        raise TableError(printable(text)) from None
+
+
+def _conversion_errors() -> tuple[type[Exception], ...]:
+    from pyarrow import ArrowException
+
+    return ArrowException, ValueError, OverflowError, KeyError
+
+
+def _column(cells: Any) -> Column:
+    from pyarrow import types
+
+    kind = cells.type.value_type if types.is_dictionary(cells.type) else cells.type
+    if types.is_integer(kind) or types.is_floating(kind):
+        return StoredNumbers(cells.cast(kind))
+    if "string" in str(kind) and not kind.num_fields:
+        try:
+            return CodedColumn(Coded.of_arrow(cells.cast("large_string")))
+        except _conversion_errors():
+            pass  # ``python_values`` names the cause to whoever uses the column.
+    return TypedColumn(cells)
+
+
+def shortest_decimals(stored: Any) -> Floats:
+    """Return a column of numbers, with NaN for a null, and 3.3 for a narrow float's 3.29999995."""
+    if str(stored.type) == "float":
+        stored = stored.cast("string").cast("double")
+    values = stored.to_numpy()
+    return np.asarray(values.astype(str) if values.dtype == np.float16 else values, np.float64)
+
+
+class TypedColumn(Column):
+    """A column that is not text, such as one of dates. It has no labels and no decimal mark."""
+
+    def __init__(self, stored: Any) -> None:
+        self.stored = stored
+        """The ``pyarrow.ChunkedArray``."""
+
+    def __len__(self) -> int:
+        return len(self.stored)
+
+    def cells(self, start: int = 0, stop: int | None = None) -> list[str]:
+        """Return text for a survey, to which images, lists and the like are all the same word."""
+        part = self.stored[start:stop]
+        if "binary" in str(part.type) or part.type.num_fields:
+            return [""] * len(part)
+        try:
+            return list(part.cast("string").fill_null("").to_pylist())
+        except _conversion_errors():
+            return ["" if is_null else "?" for is_null in part.is_null().to_pylist()]
+
+    @property
+    def size_bytes(self) -> int:
+        return int(self.stored.nbytes)
+
+    def others(self) -> tuple[Positions, Coded]:
+        """Return the empty cells."""
+        rows = np.flatnonzero(self.stored.is_null(nan_is_null=True).to_numpy())
+        return rows, Coded([""], np.zeros(len(rows), np.int8))
+
+    def words(self) -> str:
+        return ""
+
+
+class StoredNumbers(TypedColumn):
+    """A column of integers or floats."""
+
+    def sample(self, start: int, stop: int) -> Sequence[str | float]:
+        values = self.stored[start:stop].to_pylist()
+        return ["" if each is None or math.isnan(each) else float(each) for each in values]
+
+    def numbers(self, rule: Rule) -> Floats:
+        """Return the numbers, with NaN for a null. No rule applies to them."""
+        del rule
+        return np.asarray(self.stored.to_numpy(), np.float64)

@@ -1,0 +1,254 @@
+"""Rehearses a task's whole life before it is sent: from building the model to exporting it.
+
+The stages need the vehicle's trainer, and run in ``hetertrain_vehicle.dry_run.stages``. This is
+the caller's side, which imports neither that nor torch.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+from pathlib import Path
+from typing import Any
+
+from hetertrain._sandbox import stages
+from hetertrain._sandbox.sandbox import Sandbox
+from hetertrain._task import Node
+from hetertrain._task.conversion import Conversion
+from hetertrain._task.failures import NO_NETWORK, without_remedy
+from hetertrain._task.lightning_advice import DRAFT_MARK
+from hetertrain_core.base.acceptance import Finding, suspicion
+from hetertrain_core.base.bundles import own_bundle
+from hetertrain_core.base.errors import TaskError
+from hetertrain_core.base.folders import TASK_FILE
+from hetertrain_core.base.text import first_of, printable
+from hetertrain_core.evaluation.names import Direction
+from hetertrain_core.releases.packages import hub_files
+
+PROGRAM = "hetertrain_vehicle.dry_run.stages"
+FAILURE_CHARACTERS_MAX = 1500
+STATES_SHOWN = 20
+FETCH_SECONDS = 3600.0
+"""Of each stage that may download: a full package at 2.5 Mbit/s."""
+PASS_FOLDER = "pass the folder"  # noqa: S105  # advice
+_NO_HUB = "Check the model's name, this machine's network and, for a gated model, HF_TOKEN"
+
+
+class Stage(StrEnum):
+    """The stages in their order, each as what the rehearsal does in it."""
+
+    BUILD = "build the model"
+    CONVERT = "load the initial model"
+    TRAIN = "train"
+    VERSION = "load new weights"
+    RESTART = "restart"
+    EVALUATE = "evaluate"
+    EXAMINE = "examine the model for a private job"
+    INSPECT = "inspect the training"
+    EXPORT = "export"
+    COMPARE = "compare the release with the model"
+
+
+_ACTIVITIES: dict[str, str] = {
+    Stage.BUILD: "building the model",
+    Stage.CONVERT: "loading the initial model",
+    Stage.TRAIN: "training",
+    Stage.VERSION: "loading weights",
+    Stage.RESTART: "restarting",
+    Stage.EVALUATE: "evaluating",
+    Stage.EXAMINE: "examining the model for a private job",
+    Stage.INSPECT: "inspecting the training",
+    Stage.EXPORT: "exporting",
+    Stage.COMPARE: "comparing the release with the model",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rehearsal:
+    """What is rehearsed."""
+
+    task: str
+    """As ``module:Class`` or ``module:``; without ``code``, anything that ``find_task`` takes."""
+    code: Path | None
+    """The unpacked package; None: the task is trusted, and runs without a sandbox."""
+    scratch: Path
+    """Afterwards it has ``task_process.INITIAL_MODEL``."""
+    parameters: Mapping[str, Any] = field(default_factory=dict)
+    node: Node | None = None
+    """The vehicle, with its data; None: leave out the stages that need data."""
+    warm_start: Path | None = None
+    """A safetensors file with the weights to begin with, which are converted if necessary."""
+    repacks: bool = False
+    """End early if there are ``shaping`` parameters, because the caller then packs those too."""
+    origin: str = ""
+    """The ``origin_of`` the package and its parameters, so that the cloud need not build again."""
+    private_origin: str | None = None
+    """The job is private, and the initial model is to record a ``Suitability`` of this origin."""
+    headline: tuple[str | None, Direction | None] | None = (None, None)
+    """The job's own headline metric and direction, where it sets them; None: it never evaluates."""
+    exports: bool = True
+    stage_seconds: float = stages.SECONDS
+    is_own_code: bool = False
+    """This user made the package, so it may run on a system that has no sandbox."""
+    source: Path | None = None
+    """The file or folder that the package was made from."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rehearsed:
+    """What a rehearsal has found."""
+
+    task: str = ""
+    """As ``module:Class``; empty: it failed before the export."""
+    findings: tuple[Finding, ...] = ()
+    metrics: tuple[str, ...] | None = None
+    """Those that ``evaluate`` returns; None: there was no data."""
+    shaping: Mapping[str, Any] = field(default_factory=dict)
+    """The parameters that decide the model's tensors, and are not the task's defaults."""
+    conversion: Conversion | None = None
+    """What became of the ``warm_start``."""
+    failure: str = ""
+    """The stage, the cause, the task's line and a remedy, if it failed before the export."""
+    is_certain: bool = True
+    """Whether the failure is the task's, and not perhaps this machine's."""
+
+
+def show_stage(stage: str) -> None:
+    """Show a rehearsal's progress on standard error."""
+    sys.stderr.write(f"Dry run: {_ACTIVITIES.get(stage) or printable(stage)} …\n")
+
+
+def rehearse(plan: Rehearsal, on_stage: Callable[[str], object] = show_stage) -> Rehearsed:
+    """Run all stages in one process. An export that may fail only on this machine, for lack of a
+    library or of time, gives a warning instead of an error.
+    """
+    node, sandbox = plan.node, None
+    data = None if node is None else node.data_directory
+    if plan.code is not None:
+        reads = tuple(filter(None, (data, plan.warm_start)))
+        sandbox = Sandbox(code=plan.code, reads=reads, scratch=plan.scratch)
+    question = _question(plan)
+    outcome = stages.run(
+        sandbox, PROGRAM, question, on_stage, plan.stage_seconds, is_own_code=plan.is_own_code
+    )
+    return _judge(plan, outcome)
+
+
+def rehearse_here(plan: Rehearsal, work: Callable[[stages.Stages], None]) -> Rehearsed:
+    """Rehearse in this process, without a sandbox. ``work`` is ``run_stages`` of ``PROGRAM``."""
+    return _judge(plan, stages.run_here(work, _question(plan) | {"path": []}, lambda _: None))
+
+
+def _judge(plan: Rehearsal, outcome: stages.Outcome) -> Rehearsed:
+    failure = outcome.failure[:FAILURE_CHARACTERS_MAX]
+    if plan.is_own_code and DRAFT_MARK in failure:  # The draft of a task needs its line breaks.
+        return Rehearsed(failure="\n".join(map(printable, failure.split("\n"))))
+    found, cause = Rehearsed(), printable(failure)
+    if (answer := outcome.answer) is not None:
+        metrics = None if answer["metrics"] is None else tuple(answer["metrics"])
+        findings = tuple(Finding(**each) for each in answer["findings"])
+        given = answer.get("shaping", ())
+        found = Rehearsed(
+            task=answer["task"],
+            findings=findings,
+            metrics=metrics,
+            shaping={name: each for name, each in plan.parameters.items() if name in given},
+            conversion=answer.get("conversion") and Conversion(**answer["conversion"]),
+        )
+        if (state := answer.get("state")) is not None:
+            listed = printable(first_of(state, STATES_SHOWN)) or "none declared or found"
+            sys.stderr.write(f"Dry run: lasting state beside the model: {listed}\n")
+        if (heads := answer.get("heads")) is not None:
+            sys.stderr.write(f"Dry run: {_offset_text(heads)}\n")
+        sys.stderr.writelines(f"Dry run: {printable(str(n))}\n" for n in answer.get("notes", ()))
+    if not cause:
+        return found
+    if advice := _left_out(plan, cause):
+        cause = f"{without_remedy(cause)}. {advice}"
+    failure = f"the dry run failed to {outcome.stage or 'start'}: {cause}"
+    if not found.task:
+        return replace(found, failure=failure, is_certain=outcome.is_certain)
+    if outcome.is_certain and outcome.stage == Stage.EXPORT:
+        remedy = "To train it although it cannot be released, give --skip-export"
+        last = Finding("export_failed", failure, remedy)
+    else:
+        text = f"a release may fail: the dry run could not {outcome.stage} here: {cause}"
+        last = suspicion("export_failed", text)
+    return replace(found, findings=(*found.findings, last))
+
+
+def _offset_text(heads: Mapping[str, int]) -> str:
+    """Say whether turns will offset a loss, given the classes of each head that has one."""
+    if not heads:
+        return "found no classifier's cross-entropy to offset, so vehicles send no class shares"
+    listed = printable(", ".join(f"{name} ({count} classes)" for name, count in heads.items()))
+    return (
+        f"found a classifier's cross-entropy, from {listed}. In turns, vehicles send their class "
+        'shares and offset its logits by them, unless class_offset = "off"'
+    )
+
+
+def _left_out(plan: Rehearsal, cause: str) -> str:
+    """Advise on a failure that names an unpacked neighbour of the task's file; else return ""."""
+    if plan.code is None or plan.source is None or not plan.source.is_file():
+        return ""
+    folder, code = plan.source.parent, re.escape(plan.code.name)
+    files = re.findall(rf"""(?:/{code}/|directory: '|DBC file )([^/'";:][^'";:]*)""", cause)
+    files += [each.partition(" ")[0] for each in files]
+    modules = re.findall(r"(?:task_unsupported: |No module named ')([\w.]+)", cause)
+    files += [each.replace(".", "/") + end for each in modules for end in (".py", "")]
+    for name in files:
+        with suppress(OSError):
+            if (folder / name).exists() and not (plan.code / name).exists():
+                rename = f", with the task in {TASK_FILE}" * (plan.source.name != TASK_FILE)
+                return printable(
+                    f"{name} lies beside {plan.source.name}, but only the modules that a file "
+                    f"imports are sent with it: {PASS_FOLDER} {folder} instead{rename}"
+                )
+    return ""
+
+
+def fetch_hub_files(
+    plan: Rehearsal, on_stage: Callable[[str], object] = show_stage
+) -> dict[str, Path]:
+    """Run a task briefly without a sandbox, with this user's network, caches and credentials.
+    Return the hub files that it has used, by their names in a package.
+
+    Raises:
+        TaskError: it does not work.
+    """
+    on_stage("fetching hub files, outside the sandbox")
+    plan.scratch.mkdir(parents=True, exist_ok=True)
+    log = plan.scratch.absolute() / "hub-files"
+    question = _question(plan) | {"hub_log": str(log)}
+    if plan.code is not None:
+        bundle = (plan.source or plan.code) / own_bundle()
+        question["path"] = [str(plan.code.absolute()), str(bundle.absolute())]
+    outcome = stages.run(None, PROGRAM, question, on_stage, FETCH_SECONDS)
+    if outcome.failure:
+        cause = outcome.failure.replace(NO_NETWORK, _NO_HUB)[:FAILURE_CHARACTERS_MAX]
+        raise TaskError(f"the task failed while its hub files were fetched: {printable(cause)}")
+    return dict(sorted(hub_files.recorded(log).items()))
+
+
+def _question(plan: Rehearsal) -> dict[str, Any]:
+    node = plan.node
+    data = None if node is None else node.data_directory
+    return {
+        "task": plan.task,
+        "path": sys.path if plan.code is None else [],
+        "scratch": str(plan.scratch.absolute()),
+        "parameters": dict(plan.parameters),
+        "node": node and {"id": node.id, "labels": dict(node.labels), "seed": node.seed},
+        "data": data and str(data.resolve()),
+        "warm_start": plan.warm_start and str(plan.warm_start.resolve()),
+        "repacks": plan.repacks,
+        "origin": plan.origin,
+        "private_origin": plan.private_origin,
+        "headline": plan.headline,
+        "exports": plan.exports,
+    }

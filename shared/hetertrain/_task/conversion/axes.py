@@ -1,0 +1,296 @@
+"""Finds the old place of each entry on the axes that follow a model's signals and classes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+from hetertrain._task.conversion.probe import Axis, Owners, Probe, Site, Tensors
+from hetertrain._task.conversion.report import HOOK, refusal
+from hetertrain._task.names import Names, moved, positions
+from hetertrain_core.base.text import first_of
+
+Kind = Literal["signals", "classes", "units"]
+ATTRIBUTES = {"signals": "input_signals", "classes": "output_classes"}
+NAMES_SHOWN = 6
+OWN_CONVERSION = f"Convert it in {HOOK}, and set the old model's names there to the new ones"
+
+
+@dataclass(frozen=True, slots=True)
+class Move:
+    """How one axis changes."""
+
+    kind: Kind
+    sources: tuple[int, ...]
+    """The old position of each entry; -1 for a new one."""
+    old_length: int
+    peers: Mapping[int, Sequence[int]] = field(default_factory=dict, compare=False)
+    """For each entry of a new class, the entries that do the same for the old classes."""
+
+    @property
+    def index(self) -> Tensor:
+        """``sources`` as a tensor."""
+        return torch.tensor(self.sources)
+
+    @property
+    def removed(self) -> list[int]:
+        """The old positions that have no new one."""
+        return sorted(set(range(self.old_length)) - set(self.sources))
+
+    @property
+    def is_appended(self) -> bool:
+        """Whether all old entries keep their places."""
+        return self.sources[: self.old_length] == tuple(range(self.old_length))
+
+    def forward(self, old: Tensor, axis: int) -> Tensor:
+        """Put old entries in their new places, with zeros for the new ones."""
+        moved = old.index_select(axis, self.index.clamp(0))
+        return moved.index_fill(axis, (self.index < 0).nonzero()[:, 0], 0)
+
+    def back(self, new: Tensor, axis: int) -> Tensor:
+        """Put entries in their old places. A removed entry repeats the first."""
+        places = {source: place for place, source in enumerate(self.sources)}
+        return new.index_select(
+            axis, torch.tensor([places.get(i, 0) for i in range(self.old_length)])
+        )
+
+
+@dataclass(slots=True)
+class Moves:
+    """How the axes of a model's tensors, inputs and outputs change."""
+
+    tensors: dict[Axis, Move] = field(default_factory=dict)
+    sites: dict[Site, Move] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    is_probed: bool = True
+    """False: the axes of the named signals or classes are known only by their lengths."""
+
+    @property
+    def class_counts(self) -> set[int]:
+        """The new lengths of the outputs' axes that change."""
+        return {site.length for site in self.sites if not site.is_input}
+
+
+def appended(kind: Kind, old_length: int, length: int) -> Move:
+    """Return the move that keeps all entries, and adds new ones at the end."""
+    return Move(kind, (*range(old_length), *[-1] * (length - old_length)), old_length)
+
+
+def changed_axes(old: Tensors, built: Tensors) -> dict[Axis, tuple[int, int]]:
+    """Return the old and the new length of each axis in which two sets of tensors differ."""
+    return {
+        (name, axis): lengths
+        for name in old.keys() & built.keys()
+        for axis, lengths in enumerate(zip(old[name].shape, built[name].shape, strict=True))
+        if lengths[0] != lengths[1]
+    }
+
+
+class AxisSearch:
+    """The search for the axes of signals and classes in one pair of models."""
+
+    def __init__(self, probe: Probe, old: Tensors, before: Names, now: Names) -> None:
+        if now.classes == now.signals and not before.classes:  # An autoencoder names its outputs.
+            before = replace(before, classes=before.signals)
+        self._probe, self._old, self._before, self._now = probe, old, before, now
+        self._changed = changed_axes(old, probe.built)
+        self._moves = Moves()
+
+    def run(self, *, has_signals_last: bool) -> Moves:
+        """Search. ``has_signals_last``: the signals are known to be the input's last axis.
+
+        Raises:
+            TaskError: the change is ambiguous, or the declared names do not fit the tensors.
+        """
+        inputs, outputs = (self._probe.sites(is_input=each) for each in (True, False))
+        signals = self._follow("signals", inputs[-1:] if has_signals_last else inputs)
+        classes = self._follow("classes", outputs)
+        if signals and not self._now.classes:
+            self._follow_echo(signals, outputs)
+        # No probe reaches a loss's class weights, or a decoder whose error is the output.
+        named = [_spread(m, torch.arange(len(m.sources))) for m in (signals, classes) if m]
+        known = [*self._moves.tensors.values(), *named]
+        for axis in sorted(self._changed.keys() - self._moves.tensors.keys()):
+            for move in known:
+                if self._changed[axis] == (move.old_length, len(move.sources)):
+                    self._add({axis: move})
+        for move in filter(None, (signals, classes)):
+            self._check(move)
+        return self._moves
+
+    def _follow(self, kind: Kind, sites: Sequence[Site]) -> Move | None:
+        """Record the axes that follow the signals or the classes; return their named change."""
+        before, now = getattr(self._before, kind), getattr(self._now, kind)
+        if not (before and now):
+            if self._changed.keys() - self._moves.tensors.keys():
+                self._follow_unnamed(kind, [s for s in sites if not now or s.length >= len(now)])
+            return None
+        if before == now:
+            return None
+        places = positions(before)
+        move = Move(kind, tuple(places.get(name, -1) for name in now), len(before))
+        self._moves.notes.append(_describe(kind, before, now))
+        exact = [site for site in sites if site.length == len(now)]
+        found = {site: axes for site in exact if (axes := self._fitting(site, move))}
+        if len(before) == len(now) and len({frozenset(each) for each in found.values()}) > 1:
+            problem = f"several axes of the model have as many entries as it has {kind}"
+            raise refusal(problem, OWN_CONVERSION)
+        for site in found or exact[:1]:
+            self._add(found.get(site, {}), site, move)
+        if not found and kind == "classes" and len(before) != len(now):
+            self._follow_last(move, [site for site in sites if site.length > len(now)])
+        self._moves.is_probed &= any(each.kind == kind for each in self._moves.tensors.values())
+        return move
+
+    def _follow_last(self, move: Move, sites: Iterable[Site]) -> None:
+        """Follow classes that come after other values on their axis, as behind a detector's box."""
+        for site in sites:
+            others = site.length - len(move.sources)
+            sources = (*range(others), *(each + others * (each >= 0) for each in move.sources))
+            longer = Move("classes", sources, move.old_length + others)
+            if axes := self._fitting(site, longer, others):
+                self._add(axes, site, longer)
+                self._moves.notes.append(f"assumed that the classes follow {others} other outputs")
+
+    def _follow_unnamed(self, kind: Kind, sites: Iterable[Site]) -> None:
+        """Without names on both sides, only new entries at the end can be placed."""
+        for site in sites:
+            owners = self._probe.owners(site)
+            axis = min(owners.keys() & self._changed.keys(), default=None)
+            if axis is None:
+                continue
+            old_length, length = self._changed[axis]
+            added, rest = divmod(length - old_length, int((owners[axis] == 0).sum()))
+            if not rest and added < 0:
+                raise refusal(f"it has more {kind}, and nothing says which to drop", _name(kind))
+            move = appended(kind, site.length - added, site.length)
+            names = getattr(self._now, kind)
+            others = site.length - len(names) if names else 0
+            if (
+                not rest
+                and others < move.old_length
+                and (axes := self._fitting(site, move, others))
+            ):
+                self._check_last(kind, axes)
+                self._add(axes, site, move)
+                listed = first_of(names[-added:], NAMES_SHOWN) or f"{added} of {site.length}"
+                self._moves.notes.append(
+                    f"assumed that the new {kind} are the last ({listed}), because "
+                    f"{'the old model' if names else 'the task'} has no {ATTRIBUTES[kind]}"
+                )
+
+    def _check_last(self, kind: Kind, axes: Mapping[Axis, Move]) -> None:
+        """Refuse if the task builds old constants, such as the signals' means, in other places."""
+        for (name, axis), move in axes.items():
+            old, built = self._old.get(name), self._probe.built[name]
+            if old is None or old.numel() != move.old_length or built.numel() != len(move.sources):
+                continue
+            if torch.isin(old, built).all() and (old != move.back(built, axis)).any():
+                problem = f"the new {kind} are not the last, as the values of tensor {name!r} show"
+                raise refusal(problem, _name(kind))
+
+    def _follow_echo(self, signals: Move, outputs: Iterable[Site]) -> None:
+        """Let an output that has the input's shape follow the signals, as an autoencoder's does."""
+        if signals.is_appended:
+            return
+        move = Move("classes", signals.sources, signals.old_length)
+        places = {
+            (self._probe.draws[0][s.number].shape, s.axis) for s in self._moves.sites if s.is_input
+        }
+        for site in outputs:
+            if site.length == len(move.sources) and (axes := self._fitting(site, move)):
+                shape = self._probe.outputs[site.number].shape
+                # A row of unchanged length may as well have classes or targets.
+                is_row = len(shape) == 2 and site.length == move.old_length
+                if is_row or (shape, site.axis) not in places:
+                    problem = "an output has one entry for each signal, and may follow them"
+                    raise refusal(problem, f"Declare output_classes, or convert it in {HOOK}")
+                self._moves.tensors |= axes
+                self._moves.sites[site] = move
+                self._moves.notes[1:] = [
+                    "assumed that the output follows the signals, because it has their shape"
+                ]
+
+    def _fitting(self, site: Site, move: Move, others: int = 0) -> dict[Axis, Move]:
+        """Return the moves of the axes that follow a site, unless the old shapes contradict one."""
+        owners: Owners = self._probe.owners(site)
+        moves = {axis: _spread(move, each, others) for axis, each in owners.items()}
+        for (name, axis), each in moves.items():
+            if not each.sources or (
+                name in self._old and self._old[name].shape[axis] != each.old_length
+            ):
+                return {}
+        return moves
+
+    def _add(
+        self, axes: Mapping[Axis, Move], site: Site | None = None, move: Move | None = None
+    ) -> None:
+        for axis, each in axes.items():
+            if self._moves.tensors.setdefault(axis, each).sources != each.sources:
+                problem = f"the new entries of tensor {axis[0]!r} could belong to several axes"
+                unnamed = [kind for kind in ATTRIBUTES if not getattr(self._before, kind)]
+                raise refusal(problem, _name(unnamed[0]) if unnamed else OWN_CONVERSION)
+        if site and move:
+            self._moves.sites[site] = move
+
+    def _check(self, move: Move) -> None:
+        """Refuse a named change that would leave a tensor in its old order."""
+        if move.kind == "signals" and move.is_appended:
+            return  # A layer that reads only some signals grows as a wider one, if verified.
+        if not any(each.kind == move.kind for each in self._moves.tensors.values()):
+            problem = f"its {move.kind} differ, but no axis of a tensor clearly follows them"
+            raise refusal(problem, OWN_CONVERSION)
+        if move.old_length == len(move.sources):
+            for name in sorted(
+                self._old.keys() & self._probe.built.keys() - self._probe.used.keys()
+            ):
+                if move.old_length in self._old[name].shape:
+                    problem = f"tensor {name!r} is not used in eval mode, and may follow the"
+                    raise refusal(f"{problem} {move.kind}", OWN_CONVERSION)
+
+
+def _spread(move: Move, owners: Tensor, others: int = 0) -> Move:
+    """Apply a site's move to an axis on which its positions repeat, each alone or in a run.
+
+    The first ``others`` positions are no classes. ``sources`` is empty for any other pattern.
+    """
+    labels, length = owners.tolist(), len(move.sources)
+    run = labels.index(1) - labels.index(0) if length > 1 else 1
+    block = [position for position in range(length) for _ in range(run)]
+    sources: list[int] = []
+    peers, old_length = {}, 0
+    while (start := len(sources)) < len(labels):
+        if labels[start] < 0:
+            sources.append(old_length)
+            old_length += 1
+            continue
+        if not block or labels[start : start + len(block)] != block:
+            return Move(move.kind, (), 0)
+        kept = [start + p * run for p in range(others, length) if move.sources[p] >= 0]
+        for offset, position in enumerate(block):
+            source = move.sources[position]
+            sources.append(-1 if source < 0 else old_length + source * run + offset % run)
+            if source < 0 and kept and move.kind == "classes":
+                peers[start + offset] = [each + offset % run for each in kept]
+        old_length += move.old_length * run
+    return Move(move.kind, tuple(sources), old_length, peers)
+
+
+def _describe(kind: Kind, before: Sequence[str], now: Sequence[str]) -> str:
+    old, new = set(before), set(now)
+    changes = {
+        "new": [name for name in now if name not in old],
+        "removed": [name for name in before if name not in new],
+        "moved": moved(before, now),
+    }
+    parts = (f"{what} {first_of(names, NAMES_SHOWN)}" for what, names in changes.items() if names)
+    return f"{kind} matched by name: {'; '.join(parts)}"
+
+
+def _name(kind: str) -> str:
+    attribute = ATTRIBUTES[kind]
+    return f"Declare {attribute} in the task, and set old.{attribute} in {HOOK} if it has none"

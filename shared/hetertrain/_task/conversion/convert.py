@@ -1,0 +1,74 @@
+"""Loads an older model's weights into a task's model, and converts those that do not fit."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from hetertrain._task.conversion.growing import Growth
+from hetertrain._task.conversion.matching import match_tensors, with_branches_moved
+from hetertrain._task.conversion.probe import probing
+from hetertrain._task.conversion.report import HOOK, Conversion, refusal
+from hetertrain._task.interface import OldModel, Task
+from hetertrain._task.names import CONVERTS_KEY, declared_names, recorded_names
+from hetertrain._task.tensors import StateArrays
+from hetertrain._task.weights import FROZEN_KEY, load_start, read_start
+from hetertrain_core.learning.layout import ParameterLayout
+
+
+def start_from(task: Task, model: nn.Module, layout: ParameterLayout, file: Path) -> Conversion:
+    """Load a safetensors file into a model that its task has just built, with this ``layout``.
+
+    This runs the task's code, and needs no data.
+
+    Raises:
+        TaskError: the file cannot be read, or its tensors cannot be matched without a guess. The
+            task's own exceptions pass.
+    """
+    arrays, metadata = read_start(file)
+    old = {name: torch.from_numpy(each) for name, each in arrays.items()}
+    before, now, notes = recorded_names(metadata), declared_names(task), []
+    tensors = old
+    if type(task).convert_weights is not Task.convert_weights:
+        state = {place.name: place.shape for place in layout.places}
+        fits = before == now and all(state.get(n) == each.shape for n, each in old.items())
+        if not (fits and CONVERTS_KEY in metadata):  # It would be converted a second time.
+            signals = dict(zip(before.signals, before.units, strict=True))
+            task.convert_weights(given := OldModel(dict(old), signals, list(before.classes)))
+            before, tensors = declared_names(given), given.tensors
+            notes.append(f"{HOOK} has run first; the other lines are about its result")
+    if text := now.other_unit(before):
+        raise refusal(text, f"Keep the unit, or rescale the weights and set the unit in {HOOK}")
+    match = match_tensors(task, model, layout, tensors)
+    is_changed = match.is_resized or now.differ_from(before)
+    if match.fits and not is_changed:
+        tensors, found = match.old | match.local, Conversion(outputs="all tensors fit as they are")
+    elif (inputs := task.inputs()) is not None:
+        with probing(model, inputs) as probe:
+            moved = with_branches_moved(probe, tensors, before.signals, now.signals)
+            if any(moved.get(name) is not each for name, each in tensors.items()):
+                match = replace(match_tensors(task, model, layout, moved), unmoved=match.old)
+                remaining = set(map(id, moved.values()))
+                match.dropped += [n for n, each in tensors.items() if id(each) not in remaining]
+                notes.append("the layers that read one signal each have moved with their signals")
+            growth = Growth(task, probe, match, json.loads(metadata.get(FROZEN_KEY, "{}")))
+            tensors, found = growth.run(before, now)
+    elif is_changed:
+        problem = "its shapes or names differ, and a conversion must run the model"
+        raise refusal(problem, "Let the task's inputs() return an example input")
+    else:
+        tensors = {name: match.state[name] for name in match.new} | match.old
+        found = Conversion(outputs="not compared, because the task has no inputs()")
+    load_start(task, model, layout, StateArrays(tensors), file)
+    listed = {
+        "kept": tuple(name for name in match.old if name not in found.filled),
+        "new": match.new,
+        "is_grown": found.is_grown or bool(match.new),
+        "dropped": (*match.dropped, *match.local),
+        "notes": tuple(dict.fromkeys((*notes, *match.notes, *found.notes))),
+    }
+    return found.model_copy(update=listed)

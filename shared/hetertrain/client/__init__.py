@@ -1,5 +1,0 @@
-"""A training loop of the user's own as a node of the fleet."""
-
-from hetertrain.client.session import Checkpoint, Session, join
-
-__all__ = ["Checkpoint", "Session", "join"]

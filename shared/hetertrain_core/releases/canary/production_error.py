@@ -1,0 +1,323 @@
+"""A release's error in the field: each vehicle's recent window, and the fleet's judgement. Pure.
+
+A vehicle averages its reports in blocks. Its *window* is the mean of the last six blocks, with a
+standard error that follows from the differences between neighbouring blocks. The fleet's error is
+the median of the windows, so no single vehicle decides it::
+
+    holds --the median breaks the rule by more than its noise--> decayed
+      ^                                                             |
+      '-------------------the median meets the rule-----------------'
+
+Decay raises an alert, and never removes a model.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from math import copysign, inf, isfinite, isnan, nan, sqrt
+from statistics import fmean, median, median_low
+
+from pydantic import BaseModel
+
+from hetertrain_core.protocol.rules.comparison import holds
+from hetertrain_core.releases.release import Mean
+
+BLOCKS = 6
+WINDOW_SECONDS = 7200.0
+"""The powered time that a full window covers: three days of a car's driving."""
+BLOCK_SECONDS_MIN = 1.0
+AGE_SHARE = 0.5
+"""A young release's window covers this share of its time in use, so a test bench sees it early."""
+SCATTER_BLOCKS = 30
+"""The scatter between blocks is averaged over about this many of them."""
+YOUNG_NOISE = 0.15
+"""The least noise of a very short window, as a share of the limit. Its blocks are all of one trip,
+so their scatter says nothing about the differences between trips."""
+SURE_ERRORS = 4.8
+"""The fleet must break the rule by this many standard errors. It is tested after every trip, for
+years, and errors have heavy tails."""
+CLIP_ERRORS = 3.0
+"""In that test, a vehicle counts as at most this many of its standard errors from the median."""
+OUTLIER_ERRORS, OUTLIER_SHARE, OUTLIER_FACTOR = 6.0, 0.5, 10.0
+OUTLIER_FACTOR_APART = 3.0
+UNDEFINED_SHARE_MAX = 0.1
+"""Up to this share of reports may be NaN or infinite. They are counted, and left out of means."""
+VALUE_MAX = 1e100
+"""A larger value counts as infinite: sums of its square would overflow."""
+FRESH_SECONDS = 7 * 86_400.0
+"""A window that has not moved for longer no longer counts."""
+_SIGMA_PER_STEP, SIGMA_PER_DEVIATION = 0.886, 1.483
+"""Ratios for normal noise: the standard deviation to the mean absolute difference of two values,
+and to the median absolute deviation."""
+_WIRE = struct.Struct("<H3f")
+NO_WINDOW = b"\xff" * _WIRE.size
+"""Stands in the place of a window where further bytes follow."""
+_FLOAT32_MAX = 3e38
+
+
+@dataclass(frozen=True, slots=True)
+class Window:
+    """One vehicle's recent mean of a release's metric.
+
+    Its bytes are little-endian: a uint16 that changes with each new window, and three float32. They
+    are the window's mean (NaN if over a tenth of the reports were not finite), its standard error,
+    and the rule's limit in this vehicle (NaN without a rule). A reader ignores further bytes.
+    """
+
+    number: int
+    """Counts the vehicle's blocks, modulo 65,536; the cloud tells a new window by it."""
+    value: float
+    """NaN if too many reports in the window were not finite."""
+    noise: float
+    """The standard error of the difference between ``value`` and ``limit``."""
+    limit: float | None
+    """What the release's rule allows in this vehicle; None if the release has no rule."""
+
+    def to_bytes(self) -> bytes:
+        """Return the 14 bytes of ``ReleaseState.recent``."""
+        floats = (self.value, self.noise, nan if self.limit is None else self.limit)
+        return _WIRE.pack(self.number % (1 << 16), *map(to_float32, floats))
+
+    @classmethod
+    def from_bytes(cls, packed: bytes | None) -> Window | None:
+        """Undo ``to_bytes``, and ignore any further bytes; return None if there are too few."""
+        if packed is None or len(packed) < _WIRE.size:
+            return None
+        number, *floats = _WIRE.unpack_from(packed)
+        value, noise, limit = (float(f"{each:.7g}") for each in floats)
+        return cls(
+            number,
+            value if isfinite(value) else nan,
+            abs(noise) if isfinite(noise) else _FLOAT32_MAX,
+            limit if isfinite(limit) else None,
+        )
+
+    def breaks(self, sign: str) -> bool:
+        """Tell whether the value is not finite, or fails a rule with this operator."""
+        return isnan(self.value) or (
+            self.limit is not None and not holds(self.value, sign, (self.limit,))
+        )
+
+
+@dataclass(slots=True)
+class Block:
+    """The reports of a stretch of powered time, which begins with the first of them."""
+
+    seconds: float = 0.0
+    num: int = 0
+    total: float = 0.0
+    is_finite: bool = True
+    num_undefined: int = 0
+    """The reports that were not finite. Agents before 0.6 have stored only ``is_finite``."""
+
+
+class RecentError(BaseModel):
+    """A vehicle's last blocks of reports for one release; plain data that survives restarts."""
+
+    blocks: list[Block] = []
+    """The finished ones, the oldest first."""
+    filling: Block | None = None
+    number: int = 0
+    scatter: float = 0.0
+    """The mean absolute difference between the means of neighbouring blocks."""
+    num_differences: int = 0
+
+    def add(self, value: float, *, is_finite: bool = True, weight: int = 1) -> None:
+        """Count a report ``weight`` times."""
+        block = self.filling = self.filling or Block()
+        if is_finite:
+            block.num, block.total = block.num + weight, block.total + weight * value
+        block.is_finite &= is_finite
+        block.num_undefined += not is_finite
+
+    def pass_time(self, seconds: float, age_seconds: float) -> None:
+        """Count powered time. ``age_seconds`` is how long the release has been in use."""
+        if (block := self.filling) is None:
+            return
+        block.seconds += seconds
+        window_seconds = min(AGE_SHARE * age_seconds, WINDOW_SECONDS)
+        if block.seconds < max(window_seconds / BLOCKS, BLOCK_SECONDS_MIN):
+            return
+        if block.num and self.blocks and (last := self.blocks[-1]).num:
+            self.num_differences = min(self.num_differences + 1, SCATTER_BLOCKS)
+            difference = abs(block.total / block.num - last.total / last.num)
+            self.scatter += (difference - self.scatter) / self.num_differences
+        self.blocks, self.filling = [*self.blocks, block][-BLOCKS:], None
+        self.number += 1
+
+    @property
+    def mean(self) -> Mean:
+        """The mean of the window's finite reports; it has none until the window is full."""
+        num = sum(each.num for each in self.blocks) if len(self.blocks) == BLOCKS else 0
+        return Mean(num, sum(each.total for each in self.blocks) / num) if num else Mean()
+
+    def noise(self, seconds: float) -> float | None:
+        """Return the standard error of a mean over ``seconds``, or None until there are six blocks.
+
+        It follows from the scatter between blocks, so correlated reports do not shrink it.
+        """
+        if len(self.blocks) < BLOCKS:
+            return None
+        block_seconds = fmean(each.seconds for each in self.blocks)
+        return _SIGMA_PER_STEP * self.scatter * sqrt(block_seconds / seconds)
+
+    def window(self, limit: float | None, limit_seconds: float = inf) -> Window | None:
+        """Return what the vehicle reports, or None until it has six blocks.
+
+        Args:
+            limit: what the rule allows; None if there is no rule.
+            limit_seconds: the time over which a ``current`` rule's baseline was measured. The
+                baseline is noisy too.
+        """
+        seconds = sum(each.seconds for each in self.blocks)
+        if (noise := self.noise(seconds)) is None:
+            return None
+        noise *= sqrt(1 + seconds / max(limit_seconds, seconds / BLOCKS))
+        shortness = max(0.0, 1 - min(seconds, limit_seconds) / WINDOW_SECONDS)
+        noise = max(noise, YOUNG_NOISE * shortness * abs(limit or 0.0))
+        undefined = sum(max(each.num_undefined, not each.is_finite) for each in self.blocks)
+        mean = self.mean
+        value = nan if is_too_undefined(undefined, mean.num) else mean.value
+        return Window(self.number, value, noise, limit)
+
+
+def is_too_undefined(num_undefined: int, num_finite: int) -> bool:
+    """Tell whether so many reports are not finite that the mean of the others is no evidence."""
+    return num_undefined > UNDEFINED_SHARE_MAX * (num_undefined + num_finite)
+
+
+def to_float32(value: float) -> float:
+    """Return a value that ``struct`` can pack into four bytes: too large a one is infinite."""
+    return copysign(inf, value) if abs(value) > _FLOAT32_MAX else value
+
+
+@dataclass(frozen=True, slots=True)
+class FleetError:
+    """The recent error of some vehicles."""
+
+    vehicles: int = 0
+    """How many have a window."""
+    value: float | None = None
+    """The median of their values; None if there are none, or most are not finite."""
+    limit: float | None = None
+    """The median of their limits; None without a rule."""
+    breaking: int = 0
+    """How many break the rule, or have a value that is not finite."""
+
+
+@dataclass(frozen=True, slots=True)
+class FieldVerdict:
+    """What the fleet's windows say about a release."""
+
+    error: FleetError = FleetError()
+    """Of the vehicles that are no outliers."""
+    outliers: tuple[str, ...] = ()
+    """The vehicles whose values are far from all others', in the order of their names."""
+    breaks: bool | None = None
+    """Whether the median vehicle breaks the rule; None without a rule, or with too few windows."""
+    is_decayed: bool = False
+
+
+def summarise(windows: Collection[Window], sign: str) -> FleetError:
+    """Return the median of some windows. ``sign`` is the rule's operator; empty without a rule."""
+    if not windows:
+        return FleetError()
+    worst = -inf if sign.startswith(">") else inf
+    value = median(worst if isnan(each.value) else each.value for each in windows)
+    limits = [each.limit for each in windows if each.limit is not None and sign]
+    return FleetError(
+        len(windows),
+        value if isfinite(value) else None,
+        median(limits) if limits else None,
+        sum(each.breaks(sign) for each in windows) if sign else 0,
+    )
+
+
+def judge_field(
+    windows: Mapping[str, Window], sign: str, *, num_vehicles: int, was_decayed: bool
+) -> FieldVerdict:
+    """Judge a release by its vehicles' windows.
+
+    Args:
+        windows: the fresh ones, by vehicle.
+        sign: the operator of the release's rule, such as ``<=``; empty if it has none.
+        num_vehicles: how many vehicles the release is for. One vehicle's window changes nothing,
+            unless the release is for that vehicle alone.
+        was_decayed: the last judgement. It stands while there is too little evidence.
+    """
+    judged = {node: each for node, each in windows.items() if sign and each.limit is not None}
+    if not judged:
+        return FieldVerdict(summarise(windows.values(), ""), is_decayed=was_decayed)
+    excesses = {node: _excess(each, sign) for node, each in judged.items()}
+    broken = _broken_from_the_start(judged, sign)
+    outliers = broken | _outliers(judged, excesses, sign)
+    if broken and len(judged) - len(outliers) < 2:  # The last vehicle must not decide alone.
+        outliers = broken
+    sound = {node: each for node, each in judged.items() if node not in outliers}
+    error, named = summarise(sound.values(), sign), tuple(sorted(outliers))
+    if len(judged) < min(2, num_vehicles):
+        return FieldVerdict(error, named, is_decayed=was_decayed)
+    breaks = 2 * error.breaking > error.vehicles
+    is_decayed = breaks and (was_decayed or _is_sure([excesses[node] for node in sound]))
+    return FieldVerdict(error, named, breaks, is_decayed)
+
+
+def _is_sure(excesses: Collection[tuple[float, float]]) -> bool:
+    """Tell whether the vehicles' mean excess is beyond its noise.
+
+    A mean is less noisy than a median. Each vehicle's part in it is clipped, so none decides alone.
+    """
+    values, noises = zip(*excesses, strict=True)
+    noise = fmean(min(each, CLIP_ERRORS * median(noises)) for each in noises)
+    middle, reach = median_low(values), CLIP_ERRORS * noise
+    mean = fmean(min(max(each, middle - reach), middle + reach) for each in values)
+    return mean > SURE_ERRORS * noise / sqrt(len(values))
+
+
+def _excess(window: Window, sign: str) -> tuple[float, float]:
+    """Return by how much a window is beyond its limit, and its noise, as shares of the limit."""
+    assert window.limit is not None, "only such windows are judged"
+    scale = abs(window.limit) or 1.0
+    if isnan(window.value):
+        return inf, 0.0
+    direction = -1 if sign.startswith(">") else 1
+    return direction * (window.value - window.limit) / scale, window.noise / scale
+
+
+def _broken_from_the_start(windows: Mapping[str, Window], sign: str) -> set[str]:
+    """Name the minority whose own limit, from ``current``, is of another order than the fleet's."""
+    limits = {node: each.limit or 0.0 for node, each in windows.items()}
+    if len(limits) < 3 or not sign.startswith("<") or (usual := median(limits.values())) <= 0:
+        return set()
+    lowest, highest = usual / OUTLIER_FACTOR, usual * OUTLIER_FACTOR
+    found = {node for node, limit in limits.items() if not lowest <= limit <= highest}
+    return found if len(found) <= max(1, len(windows) // 5) else set()
+
+
+def _outliers(
+    windows: Mapping[str, Window], excesses: Mapping[str, tuple[float, float]], sign: str
+) -> set[str]:
+    """Name the minority that is not finite, breaks the rule far beyond the others, or has a small
+    fraction of their error, as when the sensor of the target is stuck.
+    """
+    middle = median_low(excess for excess, _ in excesses.values())
+    if not isfinite(middle):
+        return set()
+    deviation = median_low(abs(excess - middle) for excess, _ in excesses.values())
+    noise = median_low(noise for _, noise in excesses.values())
+    spread = OUTLIER_ERRORS * max(SIGMA_PER_DEVIATION * deviation, noise)
+    highest = max(0.0, middle + max(spread, OUTLIER_SHARE * max(1.0, 1 + middle)))
+    high = {node for node, (excess, _) in excesses.items() if excess > highest}
+    is_error = sign.startswith("<") and all((each.limit or 0) > 0 for each in windows.values())
+    lowest = (1 + middle) / OUTLIER_FACTOR - 1 if is_error else -inf
+    low = {node for node, (excess, _) in excesses.items() if -1 <= excess < min(lowest, middle)}
+    num_max = max(1, len(windows) // 5)
+    farthest = sorted(high | low, key=lambda node: excesses[node][0])
+    if len(farthest) <= num_max:
+        return set(farthest)
+    # While a fleet drifts, its first vehicles are far from the rest, and are not faulty. Only one
+    # that is far from them too remains an outlier.
+    level = OUTLIER_FACTOR_APART * (1 + excesses[farthest[-num_max - 1]][0])
+    return {node for node in farthest[-num_max:] if node in high and 1 + excesses[node][0] > level}

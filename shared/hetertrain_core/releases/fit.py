@@ -1,0 +1,133 @@
+"""Which releases an application can run, by the list in its ``interfaces.json``. Pure.
+
+A release fits if one of the list's objects matches it in every key that the object has. A key of
+``releases.interface`` matches if it is equal. Two further keys describe an application that takes
+any model which can answer its calls: ``feeds`` has the shapes of the arrays that it passes, and
+``reads`` the outputs that it needs.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any
+
+from pydantic import ConfigDict, Field, TypeAdapter, ValidationError
+
+from hetertrain_core.protocol.signals.declaration import SignalInput
+from hetertrain_core.releases.interface import Declared, Interface, differences, shape_text
+
+FILE = "interfaces.json"
+BYTES_MAX = 1 << 18
+OBJECTS_MAX = 64
+UNNAMED = ""
+"""Stands for the name of a graph's only input."""
+Shape = Sequence[int | None]
+
+
+class _Runnable(Declared):
+    model_config = ConfigDict(extra="forbid")
+
+    feeds: dict[str, list[int | None]] = Field({})
+    reads: list[str] = Field([])
+
+
+@cache
+def _runnables() -> TypeAdapter[list[_Runnable]]:
+    return TypeAdapter(list[_Runnable])
+
+
+@dataclass(frozen=True, slots=True)
+class Accepted:
+    """What an application has declared."""
+
+    objects: tuple[Interface, ...] | None = None
+    """None: it has declared nothing, or its file is damaged."""
+    damage: str = ""
+    """What is wrong with its file. The text quotes none of the file's values."""
+    _known: dict[str, str] = field(default_factory=dict, compare=False, repr=False)
+
+    @property
+    def is_guess(self) -> bool:
+        """Whether the list describes only calls, as that of a runner without ``interfaces``."""
+        guessed = [each and each.keys() <= {"feeds", "reads"} for each in self.objects or ()]
+        return bool(guessed) and all(guessed)
+
+    @classmethod
+    def parse(cls, content: bytes) -> Accepted:
+        """Read the file's bytes. An empty file declares nothing."""
+        if len(content) > BYTES_MAX:
+            return cls(damage=f"it is larger than {BYTES_MAX >> 10} KiB")
+        if not content.strip():
+            return cls()
+        try:
+            parsed = _runnables().validate_json(content, strict=True)
+        except ValidationError as error:
+            first = error.errors()[0]
+            place = ".".join(map(str, first["loc"][:4]))
+            return cls(damage=f"{first['msg']}{place and f' at {place}'}")
+        if len(parsed) > OBJECTS_MAX:
+            return cls(damage=f"it lists over {OBJECTS_MAX} interfaces")
+        return cls(tuple(each.model_dump(exclude_unset=True) for each in parsed))
+
+    @classmethod
+    def of(cls, objects: object) -> Accepted:
+        """Check a list as the agent would check its JSON."""
+        try:
+            return cls.parse(json.dumps(objects).encode())
+        except (TypeError, ValueError) as error:
+            return cls(damage=str(error))
+
+    def misfit(self, release: str, interface: Interface | None, signals: SignalInput | None) -> str:
+        """Say how a release differs from the nearest object; empty if it fits one.
+
+        Args:
+            release: its digest.
+            interface: that of its manifest. Without one, the release is judged only by ``signals``.
+            signals: its manifest's ``input``.
+        """
+        if self.objects is None:
+            return ""
+        if release not in self._known:
+            objects = self.objects
+            if interface is None:
+                interface = (
+                    signals.model_dump(include={"signals", "units"}, mode="json") if signals else {}
+                )
+                objects = tuple({k: each[k] for k in interface if k in each} for each in objects)
+            found = [[*differences(interface, o), *_unanswered(interface, o)] for o in objects]
+            nearest = min(found, key=len) if found else [f"{FILE} is an empty list"]
+            self._known[release] = ", ".join(nearest)
+        return self._known[release]
+
+
+def _unanswered(interface: Interface, wanted: Interface) -> Iterator[str]:
+    """Name what a graph lacks for an application's calls. What is unknown may work."""
+    inputs, outputs = (interface.get(key) for key in ("inputs", "outputs"))
+    if isinstance(outputs, list):
+        names = {each["name"] for each in outputs}
+        yield from (f"it lacks the output {n}" for n in wanted.get("reads", ()) if n not in names)
+    if isinstance(inputs, list) and (feeds := wanted.get("feeds")):
+        yield from _unfed(inputs, feeds)
+
+
+def _unfed(inputs: Sequence[Mapping[str, Any]], feeds: Mapping[str, Shape]) -> Iterator[str]:
+    shapes = {each["name"]: each["shape"] for each in inputs}
+    if UNNAMED in feeds and len(shapes) == 1:
+        feeds = dict.fromkeys(shapes, feeds[UNNAMED])
+    if feeds.keys() != shapes.keys():
+        yield f"it takes the inputs {', '.join(shapes)}"
+        return
+    for name, shape in shapes.items():
+        if not (shapes_agree(shape, fed := feeds[name]) or shapes_agree(shape, [1, *fed])):
+            yield f"the input {name} takes {shape_text(shape)}, not {shape_text(fed)}"
+
+
+def shapes_agree(one: Shape, other: Shape) -> bool:
+    """Tell whether two shapes can be equal. None is a free axis, and no axes are any rank."""
+    if not (one and other):
+        return True
+    sizes = zip(one, other, strict=False)
+    return len(one) == len(other) and all(a == b or None in (a, b) for a, b in sizes)

@@ -1,0 +1,89 @@
+"""A broker's address, our credential there, and the certificates that we trust."""
+
+from __future__ import annotations
+
+import ssl
+from dataclasses import dataclass, field
+from pathlib import Path
+
+SESSION_EXPIRY_SECONDS = 0
+"""A session ends with its connection. The protocol requests again what a break has lost, and
+Mosquitto 2.0 uses freed memory after it has reloaded with an offline session."""
+KEEPALIVE_SECONDS = 29
+"""A managed broker of 0.9.0 takes this value for the mark of a client that leaves no session."""
+QUIET_KEEPALIVE_SECONDS = 121
+"""This value marks such a client too. A broker notices a dead link within about three minutes."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Endpoint:
+    """Where the broker is, and our credential."""
+
+    host: str
+    port: int
+    client_id: str
+    username: str | None = None
+    password: str | None = None
+    ca_file: str | None = None
+    """PEM file of the CA; set: TLS."""
+    ca_pem: str | None = field(default=None, repr=False)
+    """The certificates of the broker's own CA, which are trusted besides ``ca_file``."""
+    certificate_file: str | None = None
+    key_file: str | None = None
+    session_seconds: int = SESSION_EXPIRY_SECONDS
+    """How long the broker keeps our session when we are away."""
+    keeps_session: bool = False
+    """Resume the session that an earlier connection has left; False: start clean."""
+    websocket_path: str | None = None
+    """Set: MQTT over WebSocket at this path, for networks that pass nothing but HTTPS."""
+    checks_host: bool = True
+    """False: any certificate of the CA will do, as for a broker that we run on this machine."""
+    is_prompt: bool = False
+    """A whole job waits for this connection: try often while the broker is away."""
+    is_local: bool = False
+    """The broker is inside the vehicle, so no proxy is tried."""
+    is_quiet: bool = False
+    """The connection idles for months, and its pings would be most of its traffic."""
+
+    @property
+    def keepalive_seconds(self) -> int:
+        """How long the connection may be silent. Web proxies often close one after a minute."""
+        if self.is_quiet and self.websocket_path is None and not self.session_seconds:
+            return QUIET_KEEPALIVE_SECONDS
+        return KEEPALIVE_SECONDS + bool(self.session_seconds)
+
+
+def tls_context(endpoint: Endpoint) -> ssl.SSLContext | None:
+    """Return what a connection trusts and shows; None: it is without TLS.
+
+    Raises:
+        OSError: a file cannot be read, or is not what it should be.
+    """
+    ca, certificate, key = endpoint.ca_file, endpoint.certificate_file, endpoint.key_file
+    if ca and certificate and key and is_in_tpm(key):
+        from hetertrain_core.transport.tpm.tls import TpmContext
+
+        relayed = TpmContext.of(ca, certificate, key, endpoint.ca_pem)
+        relayed.check_hostname = endpoint.checks_host
+        return relayed
+    context = trust_of(endpoint)
+    if context is not None and certificate is not None:
+        context.load_cert_chain(certificate, key)
+    return context
+
+
+def is_in_tpm(key_file: str | Path | None) -> bool:
+    """Tell whether a file holds a key that a TPM has wrapped; False if it cannot be read."""
+    try:
+        return key_file is not None and b"BEGIN TSS2 PRIVATE KEY" in Path(key_file).read_bytes()
+    except OSError:
+        return False
+
+
+def trust_of(endpoint: Endpoint) -> ssl.SSLContext | None:
+    """Return whom a connection trusts, and no certificate of ours; None: it is without TLS."""
+    if endpoint.ca_file is None:
+        return None
+    context = ssl.create_default_context(cafile=endpoint.ca_file, cadata=endpoint.ca_pem)
+    context.check_hostname = endpoint.checks_host
+    return context

@@ -1,0 +1,98 @@
+"""A folder with task.py is a package, and a package names the libraries that it needs."""
+
+import sys
+from dataclasses import replace
+
+import pytest
+
+from hetertrain._task import find_task
+from hetertrain_core.releases.packages.libraries import unmet
+from hetertrain_core.releases.packages.machine import this_machine
+from hetertrain_core.releases.packages.package_outline import Libraries
+from hetertrain_core.releases.packages.packages import archive, files_of, locate, unpack_archive
+from hetertrain_core.releases.packages.task_imports import needed_libraries, needed_versions
+
+TASK = """
+import hetertrain
+class Mine(hetertrain.Task):
+    train_batches = examples = loss = optimizer = evaluate = None
+    def model(self, node):
+        pass
+"""
+
+
+@pytest.fixture
+def imports(monkeypatch):
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.delitem(sys.modules, "task", raising=False)
+    yield
+    for name in [n for n in sys.modules if n.partition(".")[0] in ("task", "seeing", "lenses")]:
+        del sys.modules[name]
+
+
+@pytest.mark.usefixtures("imports")
+@pytest.mark.parametrize("is_packed", [False, True])
+@pytest.mark.parametrize("suffix", ["", ":Mine"])
+@pytest.mark.parametrize(
+    ("name", "line", "other", "module"),
+    [
+        ("my-task.v2", "import lenses", "lenses.py", "task"),
+        ("json", "from json import loads", "weights.bin", "task"),
+        ("seeing", "from . import lenses", "lenses.py", "seeing.task"),
+        ("seeing", "import seeing.lenses", "lenses.py", "seeing.task"),
+        ("seeing", "", "__init__.py", "seeing.task"),
+    ],
+)
+def test_a_folder_with_a_task_file_is_a_package(
+    tmp_path, *, name, line, other, module, suffix, is_packed
+):
+    (folder := tmp_path / name).mkdir()
+    (folder / "task.py").write_text(line + TASK)
+    (folder / other).touch()
+    reference = f"{folder}{suffix}"
+    if is_packed:
+        source, *names = locate(reference)
+        unpack_archive(archive(source), tmp_path / "code")
+        assert list((tmp_path / "code").rglob(other))
+        sys.path.insert(0, str(tmp_path / "code"))
+        reference = ":".join(names)
+    assert find_task(reference).__module__ == module
+
+
+@pytest.mark.parametrize(
+    ("text", "needed"),
+    [
+        ("import os, torch, rich.table" + TASK, ("rich",)),
+        ("import lenses" + TASK, ("msgpack",)),
+        ("from . import lenses" + TASK, ("msgpack",)),
+        (TASK + "        from rich import table", ("rich",)),
+        (TASK + "        if node: return\n        import rich", ()),
+        (TASK + "    def export(self): import rich", ()),
+        ("try: import rich, lenses\nexcept ImportError: pass" + TASK, ()),
+        (TASK + "if __name__ == '__main__': import rich", ()),
+    ],
+)
+def test_only_libraries_that_training_certainly_imports_are_needed(tmp_path, text, needed):
+    (tmp_path / "task.py").write_text(text)
+    (tmp_path / "lenses.py").write_text("import msgpack")
+    (tmp_path / "plot.py").write_text("import pytest")
+    source, *names = locate(str(tmp_path))
+    assert needed_libraries(files_of(source), *names) == needed
+
+
+@pytest.mark.parametrize(
+    ("text", "is_declined"),
+    [
+        ("from hetertrain import read_columns", True),
+        ("from hetertrain import read_table", False),
+        ("try: from hetertrain import read_columns\nexcept ImportError: pass", False),
+    ],
+)
+def test_a_task_with_a_new_name_requires_the_version_that_has_it(tmp_path, text, is_declined):
+    (tmp_path / "task.py").write_text(text + TASK)
+    source, *names = locate(str(tmp_path / "task.py"))
+    needed = Libraries(requirements=needed_versions(files_of(source), *names))
+    older = replace(this_machine(), distributions={"hetertrain": "0.9.0"})
+    reason = "hetertrain>=0.10.0.dev0 is missing (found 0.9.0)"
+    assert unmet(needed, older) == (reason,) * is_declined
+    assert unmet(needed) == unmet(needed, this_machine()) == ()

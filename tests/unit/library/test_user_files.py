@@ -1,0 +1,143 @@
+"""Settings, jobs, scenarios and claims as people save and mistype them."""
+
+from pathlib import Path
+
+import pytest
+
+import hetertrain
+from hetertrain import _cli
+from hetertrain._data.live.table import read_signals
+from hetertrain_cloud.aggregator.service import AggregatorSettings
+from hetertrain_cloud.operator.jobs.job_requests import _read_options
+from hetertrain_cloud.schemas.options.job_options import JobOptions
+from hetertrain_core.base import config
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.base.setting_names import KEYS
+from hetertrain_core.identity.enrolment import write_enrolment
+from hetertrain_lab.sim.scenario import load_scenario
+from hetertrain_vehicle.trainer.process.trainer_process import node_of
+from tests.support.nodes.enrolment import URL, verified
+from tests.support.nodes.settings_files import vehicle
+
+RULE = '["Vehicle.Speed < 1"]'
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def saved(text: str, encoding: str = "utf-8", name: str = "file.toml") -> Path:
+    Path(name).write_text(text, encoding, newline="\r\n")
+    return Path(name)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_every_file_may_have_a_byte_order_mark(encoding: str) -> None:
+    assert vehicle(saved("[vehicle]\nseed = 3\n", encoding)).seed == 3
+    assert _read_options(saved("seed = 3\n", encoding)) == {"seed": 3}
+    assert _read_options(saved('{"seed": 3}', encoding, "job.json")) == {"seed": 3}
+    assert load_scenario(saved("[[vehicles]]\ncount = 3\n", encoding)).vehicles[0].count == 3
+    assert config.read_text(saved("htc.a.b.c\n", encoding), "the claim") == "htc.a.b.c\n"
+    assert read_signals('{"a": 1}'.encode(encoding)) == {"a": 1}
+
+
+@pytest.mark.parametrize(
+    ("text", "hint"),
+    [
+        ("[vehicles]\ntrain_when", "did you mean [vehicle]?"),
+        ("[Vehicle]\ntrain_when", "did you mean [vehicle]?"),
+        ("[common]\ntrain_wen", "did you mean train_when?"),
+        ("[rules.parked]\ntrain-when", "unknown table [rules]"),
+        ("[edge]\ntrain_when", "belongs in [vehicle]"),
+        ("[aggregator]\ntrain_when", "belongs in [vehicle]"),
+        ("train_when", "must be in a table"),
+    ],
+)
+def test_a_misplaced_rule_stops_the_vehicle(text: str, hint: str) -> None:
+    with pytest.raises(SettingsError) as error:
+        vehicle(saved(f"{text} = {RULE}"))
+    assert hint in str(error.value)
+
+
+@pytest.mark.parametrize("name", ["TRAIN_WEN", "VEHICLE_TRAINWHEN", "VEHICLES_TRAIN_WHEN"])
+def test_a_misspelt_rule_variable_stops_the_vehicle(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(f"HETERTRAIN_{name}", "Vehicle.Speed < 1")
+    with pytest.raises(SettingsError, match=rf"{name}: did you mean \w+TRAIN_WHEN"):
+        vehicle(None)
+
+
+def test_other_unknown_names_are_warnings(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HETERTRAIN_BROKER_PASWORD", "hunter2")
+    vehicle(saved('[common]\nstop_when = "a"\nbroker_hots = "b"\n[recorder]\nrate = 1\n'))
+    assert "did you mean broker_host?" in caplog.text
+    assert "did you mean HETERTRAIN_BROKER_PASSWORD?" in caplog.text
+    assert "unknown table [recorder]" in caplog.text
+    assert "stop_when" not in caplog.text
+    assert "hunter2" not in caplog.text
+
+
+def test_the_listed_names_are_those_of_the_settings_classes() -> None:
+    classes = [each.settings() for each in _cli.installed_commands().values() if each.settings]
+    found = {each.section: set(each.model_fields) for each in classes}
+    assert found.pop("common") <= KEYS["vehicle"], "[common] has no keys of its own"
+    found["aggregator"] -= JobOptions.model_fields.keys() - KEYS["aggregator"]
+    assert found == KEYS
+
+
+def test_only_the_aggregator_checks_its_names_so_a_job_option_needs_no_listing(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = [*JobOptions.model_fields, "unlisted_option"]
+    file = saved("[aggregator]\n" + "".join(f"{name} = 1\n" for name in names))
+    monkeypatch.setenv("HETERTRAIN_AGGREGATOR_UNLISTED_OPTION", "1")
+    vehicle(file)
+    assert "unknown" not in caplog.text
+
+    with pytest.raises(SettingsError, match="unknown key unlisted_option"):
+        config.given(AggregatorSettings, {}, file)
+    (warning,) = config.given(AggregatorSettings, {}, None).warnings
+    assert "unknown variable HETERTRAIN_AGGREGATOR_UNLISTED_OPTION" in warning
+
+
+@pytest.mark.parametrize(
+    ("read", "text", "hint"),
+    [
+        (_read_options, f"train_wen = {RULE}", "did you mean train_when"),
+        (_read_options, "parameters = 1", "must be tables"),
+        (_read_options, "seed = 2024-01-01", "date"),
+        (load_scenario, "[[vehicle]]\ncount = 2", "did you mean vehicles"),
+        (load_scenario, "[[vehicles]]\ncont = 2", "did you mean count"),
+        (load_scenario, "[gateways]\ncont = 2", "did you mean count"),
+    ],
+)
+def test_a_mistake_in_a_job_or_scenario_is_named(read, text: str, hint: str) -> None:
+    with pytest.raises(SettingsError, match=hint):
+        read(saved(text))
+
+
+def test_enrolment_names_the_data_folder_and_leaves_room_for_a_link(tmp_path: Path) -> None:
+    enrolled = write_enrolment(tmp_path / "car", URL, verified(), None)
+    assert enrolled.data_directory == node_of(vehicle(enrolled.settings)).data_directory
+    assert not enrolled.data_directory.exists()
+
+
+def test_release_outside_the_enrolment_folder_names_its_config_argument() -> None:
+    with pytest.raises(SettingsError, match=r'release\("fuel", config='):
+        hetertrain.release("fuel")
+
+
+@pytest.mark.parametrize(
+    ("command", "extra"),
+    [("try a.py", "lab"), ("backup", "cloud"), ("broker files", "cloud"), ("edge", "edge")],
+)
+def test_a_command_names_its_missing_extra(
+    command: str, extra: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
+    assert _cli.main(command.split()) == SettingsError.exit_code
+    assert f"'.[{extra}]'" in capsys.readouterr().err

@@ -1,0 +1,72 @@
+"""The newest assignment that a vehicle has verified, on its disk.
+
+Its number guards all that an assignment carries: jobs, releases and recording plans.
+``hetertrain_core.link.held_orders`` explains the rules.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from hetertrain_core.base.errors import CredentialError, FrameError, StoreError
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.link.held_orders import is_authentic
+from hetertrain_core.protocol.frames import carries, pack, unpack_as
+from hetertrain_core.protocol.messages import Assignment
+from hetertrain_core.releases.messages import Publishers
+from hetertrain_core.storage.files import write_whole
+from hetertrain_vehicle.releases.trust import keep_publishers
+from hetertrain_vehicle.settings import VehicleSettings
+
+FILE = "jobs.frame"
+
+
+class StoredAssignment:
+    """One vehicle's newest assignment; the agent's thread owns it."""
+
+    def __init__(self, settings: VehicleSettings, log: Logger) -> None:
+        self._settings, self._log = settings, log
+        self._path = settings.directory / FILE
+        self._is_saved = True
+        self.order = Assignment(node=settings.node, number=0)
+        try:
+            self.order = unpack_as(Assignment, self._path.read_bytes())
+        except FileNotFoundError:
+            pass
+        except (OSError, FrameError) as error:
+            self._log.error("jobs_not_read", error=str(error))
+
+    def take(
+        self, order: Assignment, run_on_disk: Callable[[Callable[[], None]], None] = operator.call
+    ) -> bool:
+        """Return whether to follow a verified order: it is the newest, or that one again.
+        ``run_on_disk`` has it saved.
+        """
+        held = self.order
+        is_same = replace(order, signature=held.signature, certificate=held.certificate) == held
+        is_old = order.number <= held.number and not is_same
+        if is_old and is_authentic(held, self._settings.verifier()):
+            return False
+        for frame in order.releases:
+            if self._settings.fleet_key is not None and carries(frame, Publishers):
+                run_on_disk(partial(self._keep_publishers, frame))
+        if order != held or not self._is_saved:
+            self.order, self._is_saved = order, True
+            run_on_disk(partial(self._save, order))
+        return True
+
+    def _keep_publishers(self, frame: bytes) -> None:
+        try:
+            keep_publishers(frame, self._settings)
+        except (CredentialError, StoreError) as error:
+            self._log.error("publishers_not_kept", error=str(error))
+
+    def _save(self, order: Assignment) -> None:
+        try:
+            write_whole(self._path, (pack(order),))
+        except StoreError as error:
+            self._is_saved = False
+            self._log.error("jobs_not_kept", error=str(error))
