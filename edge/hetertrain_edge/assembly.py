@@ -11,11 +11,11 @@ from hetertrain_core.protocol import topics
 from hetertrain_core.storage.writer import Writer
 from hetertrain_core.transport import mqtt
 from hetertrain_edge.driver import GatewayDriver, Side
+from hetertrain_edge.relay.cell_assignments import SHARD_ORDERS_MAX, CellAssignments
 from hetertrain_edge.relay.cell_files import CellFiles
 from hetertrain_edge.relay.cell_inboxes import CellInboxes
 from hetertrain_edge.relay.cell_needs import Prefetching
-from hetertrain_edge.relay.cell_orders import SHARD_ORDERS_MAX, CellOrders
-from hetertrain_edge.relay.cell_queries import CellQuestions
+from hetertrain_edge.relay.cell_queries import CellQueries
 from hetertrain_edge.relay.cell_renewals import Renewals
 from hetertrain_edge.relay.cell_report import CellReport
 from hetertrain_edge.relay.interface import Relay
@@ -28,7 +28,7 @@ LOOK_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class RelayContext:
     """What a gateway's relays need beside its driver."""
 
     wall_seconds: Callable[[], float]
@@ -37,7 +37,7 @@ class Site:
     """Returns what is known of the certificate of the cell's broker."""
 
 
-def choose_relays(site: Site, driver: GatewayDriver) -> list[Relay]:
+def choose_relays(site: RelayContext, driver: GatewayDriver) -> list[Relay]:
     """Return the relays of a gateway's form, in the order in which they see each event.
 
     The forms are: on the cloud's broker, with a broker of its own, in a shard, and in a depot.
@@ -51,7 +51,7 @@ def choose_relays(site: Site, driver: GatewayDriver) -> list[Relay]:
         return [south, *relays, CellEvaluation(driver)]
 
     write, refuse = stores.write_file, driver.north.refuse_older
-    orders = CellOrders(directory / "orders", south, log, write, uplink.check, refuse)
+    orders = CellAssignments(directory / "orders", south, log, write, uplink.check, refuse)
     report = CellReport(uplink, driver.cell.downlink, north, stores.first_seq)
     report.watch = site.presented
     relays += [orders, JobOrders(driver), CellEvaluation(driver, directory / "evaluation")]
@@ -68,13 +68,13 @@ def choose_relays(site: Site, driver: GatewayDriver) -> list[Relay]:
         relays.append(Presence(driver, shard, report))
     relays += [report, SavedStatuses(report, directory, site.wall_seconds, write, log)]
     # It comes last, because it keeps all that is left on the vehicles' log topics.
-    return [*relays, CellQuestions(state.node, state.job, north, south)]
+    return [*relays, CellQueries(state.node, state.job, north, south)]
 
 
 class Relays:
     """A gateway's relays in front of its driver. The owner ticks both."""
 
-    def __init__(self, site: Site, driver: GatewayDriver) -> None:
+    def __init__(self, site: RelayContext, driver: GatewayDriver) -> None:
         self._driver, self._relays = driver, choose_relays(site, driver)
         driver.on_heard = self._hear
         own = dict.fromkeys(topic for relay in self._relays for topic in relay.subscriptions)

@@ -10,10 +10,10 @@ from hetertrain_core.link.downlink.downlink import Downlink
 from hetertrain_core.link.uplink.uplink import Uplink
 from hetertrain_core.protocol import topics
 from hetertrain_core.transport.endpoint import Endpoint
-from hetertrain_edge.service import EdgeSettings
+from hetertrain_edge.service import GatewaySettings
 
 
-def edge_checks(settings: EdgeSettings) -> list[Check]:
+def gateway_checks(settings: GatewaySettings) -> list[Check]:
     """Return a gateway's checks; where its cell has a broker of its own, those of both links.
 
     Raises:

@@ -14,37 +14,37 @@ from hetertrain_core.base.config import Settings
 NEEDS = ("iotcore",)
 
 
-def run_edge(arguments: argparse.Namespace) -> int:
+def run_gateway(arguments: argparse.Namespace) -> int:
     """Be the gateway of one cell until stopped."""
-    from hetertrain_edge.service import EdgeService
+    from hetertrain_edge.service import GatewayService
 
     log_flags = ["--log-level", arguments.log_level, *(["--log-json"] * arguments.log_json)]
-    return EdgeService(arguments.settings, log_flags).run()
+    return GatewayService(arguments.settings, log_flags).run()
 
 
-def run_cell(arguments: argparse.Namespace) -> int:
+def run_shard(arguments: argparse.Namespace) -> int:
     """Be one shard until stopped."""
-    from hetertrain_edge.shard.service import CellService
+    from hetertrain_edge.shard.service import ShardService
 
-    return CellService(arguments.settings, arguments.log_level, logs_json=arguments.log_json).run()
+    return ShardService(arguments.settings, arguments.log_level, logs_json=arguments.log_json).run()
 
 
-def _cell_settings() -> type[Settings]:
-    from hetertrain_edge.shard.settings import CellSettings
+def _shard_settings() -> type[Settings]:
+    from hetertrain_edge.shard.settings import ShardSettings
 
-    return CellSettings
+    return ShardSettings
 
 
 def _settings() -> type[Settings]:
-    from hetertrain_edge.service import EdgeSettings
+    from hetertrain_edge.service import GatewaySettings
 
-    return EdgeSettings
+    return GatewaySettings
 
 
 def _checks(settings: Any) -> Sequence[Check]:
-    from hetertrain_edge.checks import edge_checks
+    from hetertrain_edge.checks import gateway_checks
 
-    return edge_checks(settings)
+    return gateway_checks(settings)
 
 
 COMMANDS = (
@@ -52,14 +52,14 @@ COMMANDS = (
     Command(
         name="gateway",
         help="run a gateway until stopped",
-        run=run_edge,
+        run=run_gateway,
         settings=_settings,
     ),
     Command(
         name="shard",
         help="run a shard (a broker and its gateways) in a data centre or a depot until stopped",
-        run=run_cell,
-        settings=_cell_settings,
+        run=run_shard,
+        settings=_shard_settings,
     ),
     BROKER_RENEW,
     doctor_command("gateway", _settings, _checks),

@@ -18,7 +18,7 @@ from hetertrain_cloud.store.history import LADDER
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.learning.recipe import RECIPE
 from hetertrain_core.protocol import topics
-from hetertrain_core.protocol.events import CutRecord
+from hetertrain_core.protocol.events import AggregationRecord
 from hetertrain_core.protocol.frames import pack, unpack
 from hetertrain_core.protocol.messages import GATEWAY_ROLE, Invitation
 from hetertrain_core.storage.inbox import Inbox
@@ -87,7 +87,9 @@ def test_a_job_takes_todays_rules_and_asks_for_nothing_new(commit, tmp_path):
             version = cut(driver)
         with opened(tmp_path / JOB, ladder=LADDER) as store:
             records = [read_record(each, version - 1) for each in Inbox(store).since(version - 1)]
-        assert [each.recipe for each in records if isinstance(each, CutRecord)] == [RECIPE.name]
+        assert [each.recipe for each in records if isinstance(each, AggregationRecord)] == [
+            RECIPE.name
+        ]
 
     assert replay(tmp_path / JOB, layout()).is_clean
 

@@ -14,7 +14,7 @@ from hetertrain_core import codec
 from hetertrain_core.aggregation.gate import Gate
 from hetertrain_core.aggregation.partial_gate import examine_partial
 from hetertrain_core.aggregation.relay import read_partial, sums_of
-from hetertrain_core.aggregation.update import Partial, cut
+from hetertrain_core.aggregation.update import Partial, aggregate
 from hetertrain_core.base.errors import FrameError
 from hetertrain_core.learning.layout import WHOLE, Range
 from hetertrain_core.learning.policy import SYNC_PRESETS, WEIGHT_PRESETS, Statistics, WeightPolicy
@@ -73,7 +73,7 @@ def fold(updates: list[Update]) -> Partial:
 
 def model_of(partial: Partial) -> str:
     checkpoint = make_checkpoint(version=3, value=1.5)
-    return cut(checkpoint, partial, WEIGHTS, mean_discount=0.8, max_lag=9).digest()
+    return aggregate(checkpoint, partial, WEIGHTS, mean_discount=0.8, max_lag=9).digest()
 
 
 @given(update_sets(), st.data())
@@ -150,7 +150,9 @@ def test_what_one_node_alone_trains_moves_as_far_as_what_all_train() -> None:
     updates = [make_update(f"n{i}", 0, part_of(delta, (0, 5)), covers=(0, 5)) for i in range(3)]
     updates.append(make_update("n3", 0, delta))
     weights = replace(WEIGHTS, fleet_share=0.0)
-    vector = cut(make_checkpoint(), fold(updates), weights, mean_discount=1.0, max_lag=9).vector
+    vector = aggregate(
+        make_checkpoint(), fold(updates), weights, mean_discount=1.0, max_lag=9
+    ).vector
     assert vector[7] == vector[0] > 0
 
 

@@ -17,7 +17,7 @@ from hetertrain_core.protocol.messages import NodeState
 from hetertrain_core.releases.files.downloads import Downloads
 from hetertrain_core.releases.files.file_server import FileServer
 from hetertrain_edge.assembly import LOOK_SECONDS
-from hetertrain_edge.service import EdgeSettings
+from hetertrain_edge.service import GatewaySettings
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.files import CONTENT, NAME, Wire, fetch, uplink
 from tests.support.simulation.connections import measure
@@ -83,4 +83,4 @@ def test_the_constants_of_other_packages_are_current() -> None:
     assert demand.AGGREGATOR_STATUS_SECONDS == aggregator.STATUS_SECONDS
     assert demand.GATEWAY_STATUS_SECONDS == LOOK_SECONDS
     assert VehicleSettings.model_fields["tier"].default == demand.VEHICLE_TIER
-    assert EdgeSettings.model_fields["tier"].default == demand.GATEWAY_TIER
+    assert GatewaySettings.model_fields["tier"].default == demand.GATEWAY_TIER

@@ -7,7 +7,7 @@ from sqlalchemy import update
 
 from hetertrain_cloud.backup.resume import take_up
 from hetertrain_cloud.control.access.pki.authority import Authority, write_own
-from hetertrain_cloud.control.db.tables import Job, ListOfCells, Node, number_after
+from hetertrain_cloud.control.db.tables import Job, Node, ShardList, number_after
 from hetertrain_cloud.store.history import RESTORED_FILE
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.identity.security import Signer, Verifier
@@ -35,12 +35,12 @@ class Fleet(Years):
         super().__init__(directory, patch)
         self.bench.enrol(self.admin, NODE)
         with self.plane.database.begin() as transaction:
-            transaction.add(ListOfCells(id=1, number=1, cells=[], spread_seconds=1.0))
+            transaction.add(ShardList(id=1, number=1, cells=[], spread_seconds=1.0))
         self.trusted = self.settings.authority / "authority.crt"
         patch.setattr(
             VehicleSettings, "verifier", lambda _: Verifier(self.trusted, self.clock.now).check
         )
-        patch.setattr(VehicleSettings, "follows_cell_list", True)
+        patch.setattr(VehicleSettings, "follows_shard_list", True)
         self.run = Run(directory / "car", Data())
         self.owners, self.run.choice = self.run.choice.owner_settings, None
         self.run.settings = self.owners.model_copy(update={"job": JOB, "task": "task:A"})
@@ -49,7 +49,7 @@ class Fleet(Years):
         """Start the cloud with numbers that are ahead of its clock; return its orders."""
         number = number_after(0, self.clock.at) + ahead
         with self.plane.database.begin() as transaction:
-            for column in (Job.order_number, Node.message_number, ListOfCells.number):
+            for column in (Job.order_number, Node.message_number, ShardList.number):
                 transaction.execute(update(column.class_).values({column: number}))
         if is_restored:
             (self.settings.directory / RESTORED_FILE).touch()

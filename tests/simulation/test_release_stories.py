@@ -11,7 +11,7 @@ import pytest
 
 from hetertrain_cloud.control.releases.rollout import assigned_releases, rollout
 from hetertrain_cloud.control.releases.rollout.stage_tally import Stage
-from hetertrain_core.releases.canary.canary_period import Trial
+from hetertrain_core.releases.canary.canary_period import CanaryPeriod
 from hetertrain_core.releases.files.downloads import Downloads
 from hetertrain_lab.sim.stories.releases.story import simulate_releases
 from hetertrain_vehicle.releases.installation import Installation
@@ -43,9 +43,9 @@ BUGS = [
     (Installation, "_due", "yield Delete(needless)", "pass", "bounded room", 0),
     (Installation, "to_install", "in self.disk.whole", "in self.disk.folders", "is repaired", 13),
     (Installation, "_due", "yield SwitchShadow", "yield Switch", "never activated", 9),
-    (Trial, "_add", "elif name == watched", "elif False", "only good models", 0),
-    (Trial, "judge", " and is_recent", "", "only good models", 3),
-    (Trial, "judge", "OVERDUE_FACTOR", "1e9", "unnoticed", 4),
+    (CanaryPeriod, "_add", "elif name == watched", "elif False", "only good models", 0),
+    (CanaryPeriod, "judge", " and is_recent", "", "only good models", 3),
+    (CanaryPeriod, "judge", "OVERDUE_FACTOR", "1e9", "unnoticed", 4),
     (Releases, "_measure", "return machine.is_saved", "return True", "only good models", 199),
     (Releases, "_perform", "(HetertrainError, OSError)", "HetertrainError", "always starts", 6),
     (ModelSlot, "_assemble", "sync(path)", "pass", "power cut leaves", 0),

@@ -57,7 +57,7 @@ def test_a_decay_resumes_a_resting_car_once_although_its_power_is_cut(make, monk
     assert trip(fleet, car, 60)[0] == RECIPE.schedule.turn_steps
     assert trip(fleet, car, 60)[0] == 0
     assert not any(each.is_resumed for each in orders)
-    fleet.cloud.act(lambda: fleet.cloud.driver.cell.on_decay(7, fleet.clock.now))
+    fleet.cloud.act(lambda: fleet.cloud.driver.cell.on_degradation(7, fleet.clock.now))
     assert trip(fleet, car, 60)[0] == RECIPE.schedule.turn_steps
     assert orders[-1].is_resumed
     car.start()

@@ -34,7 +34,7 @@ from hetertrain_core.learning.policy import SYNC_PRESETS
 from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.link.held_orders import Numbered
 from hetertrain_core.link.host import REAL_HOST, Host
-from hetertrain_core.link.service import Mailbox, Stop, node_claim, report_damage, resident_mib
+from hetertrain_core.link.service import Mailbox, Stop, instance_guard, report_damage, resident_mib
 from hetertrain_core.link.uplink.evaluation_client import EvaluationClient
 from hetertrain_core.link.uplink.log_share import LogShare
 from hetertrain_core.link.uplink.received import Cause
@@ -61,12 +61,12 @@ from hetertrain_vehicle.driver.interface import Driver
 from hetertrain_vehicle.link.applicant import Applicant
 from hetertrain_vehicle.link.link import Linked, VehicleLink
 from hetertrain_vehicle.link.link_renewal import LinkRenewal
-from hetertrain_vehicle.link.listed_shards import ListedCells
+from hetertrain_vehicle.link.listed_shards import ListedShards
 from hetertrain_vehicle.link.used_broker import UsedBroker
 from hetertrain_vehicle.own_entries import private_entries
 from hetertrain_vehicle.private.kind import note_privacy, works_privately
 from hetertrain_vehicle.queries.evaluations import Evaluations
-from hetertrain_vehicle.queries.queries import Answered, AnsweringProcess, Questions
+from hetertrain_vehicle.queries.queries import Answered, AnsweringProcess, Queries
 from hetertrain_vehicle.recording.orders import RecordOrders
 from hetertrain_vehicle.releases.assignment import Choice
 from hetertrain_vehicle.releases.own_inventory import OwnInventory
@@ -171,9 +171,9 @@ class Agent:
             self._assignment = StoredAssignment(settings, self._log)
         takes_code = bool(choice and settings.fleet_key and not choice.owner_settings.task)
         self._inventory = OwnInventory(settings.node, is_shared=takes_code and not self.is_private)
-        self._listed: ListedCells | None = None
-        if settings.follows_cell_list:
-            self._listed = ListedCells(settings, self._run_on_disk, self._log, self._refuse_older)
+        self._listed: ListedShards | None = None
+        if settings.follows_shard_list:
+            self._listed = ListedShards(settings, self._run_on_disk, self._log, self._refuse_older)
             self._state = replace(self._state, cell=self._listed.roaming.cell)
         self._applicant = Applicant()
         self._table = table
@@ -239,7 +239,7 @@ class Agent:
         owners = settings if self._choice is None else self._choice.owner_settings
         self._evaluations = Evaluations(owners, self._downloads)
         start = self._answering.start
-        self._questions = Questions(settings, start, keys, self._log, self._evaluations)
+        self._questions = Queries(settings, start, keys, self._log, self._evaluations)
         self._trainer.driver = self._driver
         self._driver.on_order = self._take_order
         self._state_signer.sign = self._driver.uplink.signer
@@ -330,7 +330,7 @@ class Agent:
             put,
             # The farewell stands, which says why the link is closed.
             will=None if listens else uplink.will,
-            claim=node_claim(uplink),
+            claim=instance_guard(uplink),
             bits_per_second=rate if self._settings.limit_link else None,
         )
         if search is not None:
@@ -644,7 +644,7 @@ class Agent:
         may_move = self._driver.may_move(now) or self._downloads.is_fetching
         return cell if may_move else self._driver.uplink.state.cell
 
-    def _follow_list(self, listed: ListedCells | None, cell: str) -> None:
+    def _follow_list(self, listed: ListedShards | None, cell: str) -> None:
         """Listen to what the list of cells needs; None: the owner's signal decides from now on."""
         self._listed, uplink = listed, self._driver.uplink
         wanted = () if listed is None else listed.roaming.subscriptions

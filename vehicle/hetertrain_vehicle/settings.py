@@ -410,7 +410,7 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         return bool(self.record_signals) or any(folder.exists() for folder in folders)
 
     @property
-    def follows_cell_list(self) -> bool:
+    def follows_shard_list(self) -> bool:
         """Whether the control plane's list decides on the cell: not against the owner's settings,
         not without verifying it, and not over WebSocket, which cells do not offer.
         """

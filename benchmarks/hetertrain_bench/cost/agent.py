@@ -109,7 +109,7 @@ def _time_vectors(directory: Path) -> Results:
 
         def round_trip() -> None:
             shared[:] = vector
-            pipe.order(TrainCommand(steps=0, is_fresh=False, has_start=True), shared)
+            pipe.command(TrainCommand(steps=0, is_fresh=False, has_start=True), shared)
             pipe.receive()
             other[:] = shared[:]
 

@@ -95,14 +95,14 @@ class Contender:
     measures_final: bool = False
     num_seeds: int = NUM_SEEDS
 
-    def trials(self) -> Iterator[Trial]:
+    def tunings(self) -> Iterator[Tuning]:
         """Return all that may be chosen."""
         for rate, (rules, weights) in product(self.learning_rates, self.choices):
-            yield Trial(rate, rules, weights)
+            yield Tuning(rate, rules, weights)
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
+class Tuning:
     """One choice of learning rate and rules."""
 
     learning_rate: float
@@ -150,7 +150,7 @@ def contenders(fleet: str) -> dict[str, Contender]:
     }
 
 
-def build(name: str, contender: Contender, trial: Trial) -> Scenario:
+def build(name: str, contender: Contender, trial: Tuning) -> Scenario:
     """Build the scenario of one run."""
     fleet, data = name.split("_")
     slow = fleet == "paper" and contender.policy != "sap"
@@ -177,7 +177,7 @@ def build(name: str, contender: Contender, trial: Trial) -> Scenario:
 
 def step_seconds(name: str) -> list[float]:
     """Return how long each node of a scenario takes for a local step, the fastest first."""
-    scenario = build(name, contenders("paper")["sap"], Trial(0.1, {}, {}))
+    scenario = build(name, contenders("paper")["sap"], Tuning(0.1, {}, {}))
     return sorted(plan.step_seconds for plan in plan_vehicles(scenario, "cloud"))
 
 
@@ -185,7 +185,7 @@ def step_seconds(name: str) -> list[float]:
 class Run:
     """What one seed of one trial came to."""
 
-    trial: Trial
+    trial: Tuning
     result: Result
 
     @property
@@ -203,7 +203,7 @@ class Run:
 def run_once(
     name: str,
     contender: Contender,
-    trial: Trial,
+    trial: Tuning,
     seed: int,
     *,
     steps: int,
@@ -224,7 +224,7 @@ class Entry:
     scenario: str
     name: str
     trials: list[Run]
-    chosen: Trial
+    chosen: Tuning
     runs: list[Run]
 
     @property
@@ -263,7 +263,7 @@ def enter(name: str, contender_name: str, seeds: tuple[int, ...], is_quick: bool
     contender = contenders(fleet)[contender_name]
     run = partial(run_once, name, contender, steps=STEPS[fleet])
     trials: list[Run] = []
-    for trial in list(contender.trials())[:: QUICK_STRIDE if is_quick else 1]:
+    for trial in list(contender.tunings())[:: QUICK_STRIDE if is_quick else 1]:
         times = sorted(each.result.reached_at or NEVER for each in trials)
         second = times[NUM_FINALISTS - 1] if len(times) >= NUM_FINALISTS else NEVER
         limit = min(SECONDS_MAX, PATIENCE * second)

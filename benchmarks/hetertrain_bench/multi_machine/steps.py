@@ -21,7 +21,7 @@ from hetertrain import site
 from hetertrain.site import ranks
 from hetertrain.site.alternatives import AGENTS, DATA_PARALLEL, ONE_DEVICE, compare
 from hetertrain.site.plan import Placement, Plan, Profile, make_plan, step_seconds
-from hetertrain.site.profile import measure_links, profile_site
+from hetertrain.site.profile import measure_links, profile_node
 from hetertrain_bench.multi_machine import EQUAL_LAYERS, EQUAL_WORK, MICRO_BATCHES, PLANNED, models
 from hetertrain_bench.multi_machine.padding import Calibration, Padding, limit_links
 
@@ -50,7 +50,7 @@ class _Case:
         """Yield a row for each way to train, at each rate in bits per second."""
         _, layers, loss, batch = self._parts()
         self._padding.factor = self._factor
-        profile = profile_site(
+        profile = profile_node(
             layers,
             loss,
             batch,

@@ -20,8 +20,8 @@ from hetertrain_bench.rivals.runner import (
     FLARE_FILTERS,
     JOB,
     START_SECONDS_MAX,
-    NodeOrder,
-    ServerOrder,
+    NodeArguments,
+    ServerArguments,
     await_start,
     main,
 )
@@ -39,7 +39,7 @@ KITS = Path("kits", JOB, "prod_00")
 PARTS = "hetertrain_bench.rivals.flare_parts"
 
 
-def make_recipe(order: ServerOrder, folder: str) -> Any:
+def make_recipe(order: ServerArguments, folder: str) -> Any:
     """Return FLARE's recipe for rounds of all nodes, with the filters that the order asks for."""
     from nvflare.app_opt.pt.quantization.dequantizer import ModelDequantizer
     from nvflare.app_opt.pt.quantization.quantizer import ModelQuantizer
@@ -75,7 +75,7 @@ def make_recipe(order: ServerOrder, folder: str) -> Any:
     return recipe
 
 
-def serve(order: ServerOrder) -> None:
+def serve(order: ServerArguments) -> None:
     """Provision all sites, start the server, and submit the job when all clients are there."""
     from nvflare.fuel.flare_api.flare_api import new_secure_session
 
@@ -93,7 +93,7 @@ def serve(order: ServerOrder) -> None:
         admin.monitor_job(admin.submit_job(str(job)), timeout=RUN_SECONDS_MAX, poll_interval=5.0)
 
 
-def train(order: NodeOrder) -> None:
+def train(order: NodeArguments) -> None:
     """Be one client, which knows the server only by its proxy's port."""
     name = f"site-{order.index}"
     Path(f"{name}.json").write_text(json.dumps(asdict(order)), encoding="utf-8")
@@ -103,7 +103,7 @@ def train(order: NodeOrder) -> None:
         client.wait(RUN_SECONDS_MAX)
 
 
-def _provision(order: ServerOrder) -> None:
+def _provision(order: ServerArguments) -> None:
     """Write the kits of all sites. They use plain TCP, since no other side pays for TLS."""
     from nvflare.lighter.impl.cert import CertBuilder
     from nvflare.lighter.impl.static_file import StaticFileBuilder
@@ -133,7 +133,7 @@ def _provision(order: ServerOrder) -> None:
         manager["args"]["uri_root"] = str(Path("jobs").absolute())
 
 
-def _export_job(order: ServerOrder) -> Path:
+def _export_job(order: ServerArguments) -> Path:
     """Export the recipe's job, and set what only the job's own files can set."""
     folder = str(Path.cwd())
     make_recipe(order, folder).export(folder)

@@ -18,7 +18,7 @@ from nvflare.app_common.app_event_type import AppEventType
 from nvflare.widgets.widget import Widget
 
 from hetertrain_bench.rivals.learner import Floats, tensors
-from hetertrain_bench.rivals.runner import NodeOrder, PacedLearner, hand_in
+from hetertrain_bench.rivals.runner import NodeArguments, PacedLearner, hand_in
 
 
 class Model(torch.nn.ModuleList):
@@ -44,7 +44,7 @@ class Trainer(Executor):  # type: ignore[misc]  # FLARE is not installed beside 
     def execute(self, _task: str, shareable: Any, context: Any, _abort: object) -> Any:
         """Return the change that the node's steps make to the model."""
         path = self._folder / f"{context.get_identity_name()}.json"
-        order = NodeOrder(**json.loads(path.read_bytes()))
+        order = NodeArguments(**json.loads(path.read_bytes()))
         self._paced = paced = self._paced or PacedLearner(order, self._folder)
         received = _vector(from_shareable(shareable).data)
         weights = received.copy()

@@ -7,12 +7,18 @@ from typing import Any
 import numpy as np
 
 from hetertrain_bench.rivals.learner import Floats
-from hetertrain_bench.rivals.runner import NodeOrder, PacedLearner, ServerOrder, hand_in, main
+from hetertrain_bench.rivals.runner import (
+    NodeArguments,
+    PacedLearner,
+    ServerArguments,
+    hand_in,
+    main,
+)
 
 ROUNDS_MAX = 1_000_000
 
 
-def make_strategy(order: ServerOrder, initial: Floats) -> Any:
+def make_strategy(order: ServerArguments, initial: Floats) -> Any:
     """Return Flower's strategy for rounds of all nodes, without evaluation on them, which would
     double the downloads.
     """
@@ -40,7 +46,7 @@ def make_strategy(order: ServerOrder, initial: Floats) -> Any:
     )
 
 
-def serve(order: ServerOrder) -> None:
+def serve(order: ServerArguments) -> None:
     """Run rounds until the race ends."""
     from flwr import server
 
@@ -51,7 +57,7 @@ def serve(order: ServerOrder) -> None:
     server.start_server(server_address=f"127.0.0.1:{order.port}", server=rounds, config=config)
 
 
-def train(order: NodeOrder) -> None:
+def train(order: NodeArguments) -> None:
     """Be one client."""
     from flwr import client
 

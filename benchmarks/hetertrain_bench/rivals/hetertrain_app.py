@@ -11,7 +11,14 @@ import numpy as np
 
 import hetertrain
 from hetertrain_bench.rivals.learner import tensors
-from hetertrain_bench.rivals.runner import JOB, NodeOrder, PacedLearner, ServerOrder, hand_in, main
+from hetertrain_bench.rivals.runner import (
+    JOB,
+    NodeArguments,
+    PacedLearner,
+    ServerArguments,
+    hand_in,
+    main,
+)
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
 
 
@@ -25,7 +32,7 @@ class _WatchedAggregator(AggregatorService):
         return goes_on
 
 
-def serve(order: ServerOrder) -> None:
+def serve(order: ServerArguments) -> None:
     """Aggregate, through the broker at the order's port."""
     path = Path("initial.safetensors")
     hetertrain.save_initial(tensors(np.load("initial.npy")), path)
@@ -41,7 +48,7 @@ def serve(order: ServerOrder) -> None:
     _WatchedAggregator(settings).run()
 
 
-def train(order: NodeOrder) -> None:
+def train(order: NodeArguments) -> None:
     """Be one node."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # The session then ends its agent.
     paced, weights = PacedLearner(order), np.load("initial.npy")

@@ -19,7 +19,7 @@ from pathlib import Path
 import numpy as np
 
 from hetertrain_bench.rivals.course import Course, Finish, Referee, Setting
-from hetertrain_bench.rivals.runner import JOB, START_SECONDS_MAX, NodeOrder, ServerOrder
+from hetertrain_bench.rivals.runner import JOB, START_SECONDS_MAX, NodeArguments, ServerArguments
 from hetertrain_core.base.config import PREFIX
 from hetertrain_core.base.errors import HetertrainError
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
@@ -120,7 +120,7 @@ class Race:
             np.savez(self._folder / f"data-{index}.npz", pixels=pixels, labels=labels)
 
     def _start_server(self, port: int) -> None:
-        order = ServerOrder(
+        order = ServerArguments(
             port=port,
             num_nodes=len(self._course.nodes),
             scheme=self._setting.scheme,
@@ -135,7 +135,7 @@ class Race:
                 HOST, port, node.bits_per_second, round_trip_seconds=node.round_trip_seconds
             )
             self._proxies.append(self._links.enter_context(proxy))
-            order = NodeOrder(
+            order = NodeArguments(
                 index=index,
                 port=proxy.port,
                 seed=self._seed,

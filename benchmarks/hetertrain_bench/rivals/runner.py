@@ -26,7 +26,7 @@ _HERE = Path()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeOrder:
+class NodeArguments:
     """What a node's process is told, as JSON."""
 
     index: int
@@ -39,7 +39,7 @@ class NodeOrder:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ServerOrder:
+class ServerArguments:
     """What the server's process is told, as JSON."""
 
     port: int
@@ -52,7 +52,7 @@ class ServerOrder:
 class PacedLearner:
     """Sleeps to be as slow as its node, and logs how long its steps took."""
 
-    def __init__(self, order: NodeOrder, folder: Path = _HERE) -> None:
+    def __init__(self, order: NodeArguments, folder: Path = _HERE) -> None:
         with np.load(folder / f"data-{order.index}.npz") as data:
             examples = data["pixels"], data["labels"]
         self.learner = Learner(examples, order.learning_rate, (order.seed, order.index))
@@ -104,7 +104,7 @@ def hand_in(weights: Floats, folder: Path = _HERE) -> None:
     (folder / "next.npy").rename(folder / name)
 
 
-def main(serve: Callable[[ServerOrder], None], train: Callable[[NodeOrder], None]) -> None:
+def main(serve: Callable[[ServerArguments], None], train: Callable[[NodeArguments], None]) -> None:
     """Be ``server ORDER`` or ``node ORDER``, until standard input closes."""
 
     def end_with_race() -> None:
@@ -113,6 +113,6 @@ def main(serve: Callable[[ServerOrder], None], train: Callable[[NodeOrder], None
 
     threading.Thread(target=end_with_race, daemon=True).start()
     if sys.argv[1] == "server":
-        serve(ServerOrder(**json.loads(sys.argv[2])))
+        serve(ServerArguments(**json.loads(sys.argv[2])))
     else:
-        train(NodeOrder(**json.loads(sys.argv[2])))
+        train(NodeArguments(**json.loads(sys.argv[2])))

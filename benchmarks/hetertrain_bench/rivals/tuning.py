@@ -184,7 +184,7 @@ class Tuner:
 
     def _seconds(self, fleet: str, run: Run) -> Cost:
         def cost(setting: Setting, seed: int, limit: float) -> float:
-            return self._trial(fleet, run, setting, seed, min(limit, self.seconds_max)).seconds
+            return self._attempt(fleet, run, setting, seed, min(limit, self.seconds_max)).seconds
 
         return cost
 
@@ -196,11 +196,11 @@ class Tuner:
             return virtual.flower_bytes(course, setting, seed, self.seconds_max, limit)
 
         def cost(setting: Setting, seed: int, limit: float) -> float:
-            return self._trial(fleet, run, setting, seed, min(limit, most), "MB").megabytes
+            return self._attempt(fleet, run, setting, seed, min(limit, most), "MB").megabytes
 
         return cost
 
-    def _trial(  # all that a trial depends on
+    def _attempt(  # all that a trial depends on
         self, fleet: str, run: Run, setting: Setting, seed: int, limit: float, unit: str = "s"
     ) -> Finish:
         course, limit = self.courses[fleet], round(limit, 3)

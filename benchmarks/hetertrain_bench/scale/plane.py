@@ -9,7 +9,7 @@ from pathlib import Path
 from hetertrain_cloud.control.access import users
 from hetertrain_cloud.control.access.pki.authority import Authority
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.tables import Claim, Node
+from hetertrain_cloud.control.db.tables import EnrolmentToken, Node
 from hetertrain_cloud.control.jobs import jobs
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.plane import Advertised, ControlPlane
@@ -44,7 +44,7 @@ def full_plane(directory: Path, num_nodes: int, url: str | None = None) -> Contr
         access_changed=threading.Event(),
     )
     password_hash = users.hash_password(PASSWORD)
-    claim = Claim(
+    claim = EnrolmentToken(
         id="bench",
         digest="",
         role="vehicle",

@@ -22,7 +22,7 @@ import psutil
 
 import hetertrain
 from hetertrain_bench.launcher import START_SECONDS_MAX, cloud_settings, launch, url_of
-from hetertrain_bench.scale.session_fleet import ANSWER_SECONDS, NUM_PARAMETERS, Site
+from hetertrain_bench.scale.session_fleet import ANSWER_SECONDS, NUM_PARAMETERS, FleetAccess
 from hetertrain_cloud.control.access.pki.authority import CERTIFICATE_FILE
 from hetertrain_core.base.url_paths import url_path
 from hetertrain_core.identity.control import ControlClient
@@ -45,7 +45,9 @@ PAGE_REPEATS = 5
 class Cloud:
     """The cloud, and its first admin."""
 
-    def __init__(self, site: Site, supervisor: int, client: ControlClient, login: Any) -> None:
+    def __init__(
+        self, site: FleetAccess, supervisor: int, client: ControlClient, login: Any
+    ) -> None:
         self.site, self.client = site, client
         self._supervisor, self._login = supervisor, login
         self._log = site.folder.with_name("cloud.log")
@@ -140,7 +142,7 @@ def managed_cloud(directory: Path) -> Iterator[Cloud]:
         HetertrainError: it did not start, as without Mosquitto; its log says why.
     """
     settings = cloud_settings(directory, "managed")
-    site = Site(
+    site = FleetAccess(
         url=url_of(settings),
         broker_port=settings.broker_port,
         authority_file=settings.authority / CERTIFICATE_FILE,

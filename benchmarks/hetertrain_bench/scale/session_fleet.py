@@ -55,7 +55,7 @@ POLL_SECONDS, ANSWER_SECONDS = 0.1, 300.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Site:
+class FleetAccess:
     """Where a fleet finds its cloud, and keeps its keys."""
 
     url: str
@@ -193,7 +193,7 @@ class Vehicle:
 class Fleet:
     """The vehicles of one process. Its public methods are what the benchmark may call."""
 
-    def __init__(self, site: Site, names: list[str]) -> None:
+    def __init__(self, site: FleetAccess, names: list[str]) -> None:
         self.site, self.network = site, Multiplexer()
         self.verifier = Verifier(site.authority_file)
         delta = np.random.default_rng(1).normal(0, 1e-3, NUM_PARAMETERS).astype(np.float32)
@@ -270,7 +270,7 @@ class Fleet:
                 vehicle.tick(time.monotonic())
 
 
-def _serve(site: Site, names: list[str], pipe: Connection) -> None:
+def _serve(site: FleetAccess, names: list[str], pipe: Connection) -> None:
     end_with_parent()
     raise_open_files_limit()
     fleet = Fleet(site, names)
@@ -308,7 +308,7 @@ class Fleets:
 
 
 @contextmanager
-def fleets(site: Site, num_nodes: int) -> Iterator[Fleets]:
+def fleets(site: FleetAccess, num_nodes: int) -> Iterator[Fleets]:
     """Run so many vehicles, which have keys and nothing else, for the time of a ``with`` block."""
     context = multiprocessing.get_context("spawn")
     names = [f"car-{number}" for number in range(num_nodes)]

@@ -24,7 +24,7 @@ from hetertrain_bench.harness import Bench, Results
 from hetertrain_cloud.control.access.pki.authority import Authority
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.origin import Origin
-from hetertrain_cloud.control.db.tables import Claim, Node, ReleaseVerdict
+from hetertrain_cloud.control.db.tables import EnrolmentToken, Node, ReleaseVerdict
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.plane import Advertised, ControlPlane
 from hetertrain_cloud.control.releases import releases
@@ -187,7 +187,7 @@ def _enrol(plane: ControlPlane, directory: Path, names: list[str]) -> Signer:
     node = {"state": "active", "claim": "all", "public_key": "", "request": "", "certificate": pem}
     roles = dict.fromkeys(names, "vehicle") | {SHARD: GATEWAY_ROLE}
     with plane.database.begin() as transaction:
-        transaction.execute(insert(Claim).values(labels={}, **claim, **times))
+        transaction.execute(insert(EnrolmentToken).values(labels={}, **claim, **times))
         rows = [{"name": name, "role": role} for name, role in roles.items()]
         transaction.execute(insert(Node).values(labels={}, enrolled_at=_START, **node), rows)
     return Signer(directory / "node.key", directory / "node.crt")

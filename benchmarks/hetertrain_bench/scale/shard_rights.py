@@ -19,7 +19,7 @@ from sqlalchemy import insert
 
 from hetertrain_bench.harness import Bench, Results
 from hetertrain_bench.scale.plane import REGIONS, full_plane
-from hetertrain_cloud.control.db.tables import Cell, Node
+from hetertrain_cloud.control.db.tables import Node, Shard
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_core.base.errors import TransportError
 from hetertrain_core.identity.acl_folder import ACL_FILE, RELOAD_SECONDS_MAX, AclFiles
@@ -82,7 +82,7 @@ def _fleet(directory: Path, num_vehicles: int, num_shards: int) -> ControlPlane:
     with plane.database.begin() as transaction:
         transaction.execute(insert(Node), nodes)
         transaction.add_all(
-            Cell(name=each, host=each, port=8883, state="serving", is_listed=True, seen_at=now)
+            Shard(name=each, host=each, port=8883, state="serving", is_listed=True, seen_at=now)
             for each in shards
         )
     return plane

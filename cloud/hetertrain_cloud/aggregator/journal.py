@@ -28,7 +28,13 @@ from hetertrain_core.learning.moments import plan_summary
 from hetertrain_core.learning.policy import Statistics, SyncPolicy, WeightPolicy
 from hetertrain_core.learning.recipe import RECIPE, Recipe
 from hetertrain_core.learning.strategies import FEDAVG, StrategyConfig
-from hetertrain_core.protocol.events import Attendance, ConfigRecord, CutRecord, Record, SkipRecord
+from hetertrain_core.protocol.events import (
+    AggregationRecord,
+    Attendance,
+    ConfigRecord,
+    Record,
+    SkipRecord,
+)
 from hetertrain_core.protocol.frames import pack, unpack
 from hetertrain_core.protocol.messages import Content
 from hetertrain_core.protocol.model import Checkpoint
@@ -47,7 +53,7 @@ _SKIP = b"skip "
 def write_record(record: Record) -> bytes | memoryview:
     """Write a record; an update as it came."""
     match record:
-        case CutRecord(_, sync, attendance, recipe, decision, shares):
+        case AggregationRecord(_, sync, attendance, recipe, decision, shares):
             plain = {"recipe": recipe} | ({} if attendance is None else asdict(attendance))
             plain |= {} if decision is None else {"batch_norm": decision}
             plain |= {"shares": shares} if shares else {}
@@ -75,7 +81,7 @@ def read_record(content: bytes, version: int) -> Record:
         attendance = Attendance(**plain) if plain else None
         recipe = recipe or recipe_of_unnamed(attendance)
         terms = attendance, recipe, decision, shares
-        return CutRecord(version + 1, int(sync) if sync else None, *terms)
+        return AggregationRecord(version + 1, int(sync) if sync else None, *terms)
     if content.startswith(_CONFIG):
         return ConfigRecord.from_plain(json.loads(_unsealed(content.removeprefix(_CONFIG))))
     if content.startswith(_SKIP):
@@ -154,7 +160,7 @@ def repeat(
         except FrameError as error:
             on_damaged(error)
             continue
-        if isinstance(record, CutRecord) and not machine.open.contributions:
+        if isinstance(record, AggregationRecord) and not machine.open.contributions:
             on_damaged(FrameError("content", f"version {record.version} has no update left"))
             continue
         new_version = machine.replay(record)

@@ -321,7 +321,7 @@ class AggregatorService:
     def _poll_released(self) -> None:
         """Learn which versions are released, and whether a release has decayed."""
         released = self._evaluation.poll_released()
-        self._driver.cell.on_decay(released.decayed_at, time.monotonic())
+        self._driver.cell.on_degradation(released.decayed_at, time.monotonic())
 
     def _poll_exclusions(self, now: float) -> None:
         """Apply what the supervisor has written since; a damaged file changes nothing."""

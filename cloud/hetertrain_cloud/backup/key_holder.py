@@ -12,7 +12,7 @@ from sqlalchemy import select
 
 from hetertrain_cloud.control.access.pki.authority import PASSPHRASE_FILE
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.query_tables import Question
+from hetertrain_cloud.control.db.query_tables import QueryRow
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.key_holder.key_holders import OWN
@@ -70,7 +70,7 @@ def recall(settings: CloudSettings, database: Database) -> None:
 def _last_signer(settings: CloudSettings, database: Database) -> str:
     """Return who signed the newest plan as the cloud's own: older backups have no other trace."""
     with database.read() as transaction:
-        asked = select(Question.created_at, Question.plan).where(Question.key_holder == OWN)
+        asked = select(QueryRow.created_at, QueryRow.plan).where(QueryRow.key_holder == OWN)
         plans = [(at, plan) for at, plan in transaction.execute(asked)]
         jobs = list(transaction.scalars(select(Job)))
     for job in jobs:

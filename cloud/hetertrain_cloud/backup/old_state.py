@@ -24,13 +24,13 @@ from hetertrain_cloud.control.db.publisher_tables import ListOfPublishers
 from hetertrain_cloud.control.db.tables import (
     AuditEntry,
     AuditHead,
-    Cell,
     Certificate,
-    Claim,
+    EnrolmentToken,
     Job,
     Json,
     Node,
     Release,
+    Shard,
     Table,
     Token,
     User,
@@ -46,7 +46,7 @@ from hetertrain_core.storage.database import log_of
 Rows = dict[Any, Json]
 """The rows of a table, by their key."""
 OldState = Mapping[type[Table], Rows]
-_ACCESS = (User, Token, Claim, Node, Certificate, Cell, ListOfPublishers)
+_ACCESS = (User, Token, EnrolmentToken, Node, Certificate, Shard, ListOfPublishers)
 """The tables that decide who has access, each after those that it refers to."""
 _NOT_TAKEN = ("share", "rights_heard", "assignments_heard")
 """These columns refer to jobs and audit entries that the backup may lack."""
@@ -149,10 +149,10 @@ def carry_over(change: Change, old: OldState, versions: Mapping[str, int]) -> Js
     """
     connection = change.transaction.connection()
     held = {model: _rows(connection, model) for model in old}
-    for kind in (Token, Claim):
+    for kind in (Token, EnrolmentToken):
         _revoke_tokens(change, kind, but=old[kind])
-    for name in held[Cell].keys() - old[Cell].keys():
-        cells = _table(connection, Cell)
+    for name in held[Shard].keys() - old[Shard].keys():
+        cells = _table(connection, Shard)
         connection.execute(cells.delete().where(cells.c.name == name))
     for model in _ACCESS:
         _put(change, model, held[model], old[model])
@@ -214,7 +214,7 @@ def revoke(change: Change, revoked: Revocations, *, ends_tokens: bool) -> None:
     tokens = _table(connection, Token)
     valid = tokens.update().where(tokens.c.user.in_(closed), tokens.c.revoked_at.is_(None))
     connection.execute(valid.values(revoked_at=change.now))
-    for kind in (Token, Claim) if ends_tokens else ():
+    for kind in (Token, EnrolmentToken) if ends_tokens else ():
         _revoke_tokens(change, kind)
 
 

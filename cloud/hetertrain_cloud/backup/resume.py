@@ -21,9 +21,9 @@ from hetertrain_cloud.control.db.tables import (
     AuditEntry,
     Certificate,
     Job,
-    ListOfCells,
     Node,
     Session,
+    ShardList,
     number_after,
 )
 from hetertrain_cloud.control.nodes.enrolment import CERTIFICATE_LIFETIME, ENROLLED
@@ -85,7 +85,7 @@ def take_up(settings: CloudSettings, database: Database, now: datetime) -> None:
         return
     with database.begin() as transaction:
         clock = number_after(0, now)
-        for column in (Job.order_number, Node.message_number, ListOfCells.number):
+        for column in (Job.order_number, Node.message_number, ShardList.number):
             number = case((column > clock, column + LOST_ORDERS_MAX), else_=clock)
             transaction.execute(update(column.class_).values({column: number}))
         restores = select(AuditEntry.after).where(AuditEntry.action == RESTORED)

@@ -51,16 +51,16 @@ show_provider = Route("GET", "/sso", lambda: schemas.users.SsoShown)
 log_in_with_code = Route("POST", "/sso/sessions", lambda: schemas.users.SessionShown)
 
 show_authority = Route("GET", "/authority", lambda: schemas.enrolment_tokens.Authority)
-list_claims = Route("GET", "/claims", lambda: Page[schemas.enrolment_tokens.ClaimShown])
-create_claim = Route("POST", "/claims", lambda: schemas.enrolment_tokens.ClaimMade)
-show_claim = Route("GET", "/claims/{name}", lambda: schemas.enrolment_tokens.ClaimShown)
-revoke_claim = Route("DELETE", "/claims/{name}", _no_json)
+list_enrolment_tokens = Route("GET", "/claims", lambda: Page[schemas.enrolment_tokens.ClaimShown])
+create_enrolment_token = Route("POST", "/claims", lambda: schemas.enrolment_tokens.ClaimMade)
+show_enrolment_token = Route("GET", "/claims/{name}", lambda: schemas.enrolment_tokens.ClaimShown)
+revoke_enrolment_token = Route("DELETE", "/claims/{name}", _no_json)
 
-list_cells = Route("GET", "/cells", lambda: Page[schemas.fleet.CellShown])
-show_cell = Route("GET", "/cells/{name}", lambda: schemas.fleet.CellShown)
-drain_cell = Route("POST", "/cells/{name}/drain", lambda: schemas.fleet.CellShown)
-resume_cell = Route("POST", "/cells/{name}/resume", lambda: schemas.fleet.CellShown)
-remove_cell = Route("DELETE", "/cells/{name}", _no_json)
+list_shards = Route("GET", "/cells", lambda: Page[schemas.fleet.CellShown])
+show_shard = Route("GET", "/cells/{name}", lambda: schemas.fleet.CellShown)
+drain_shard = Route("POST", "/cells/{name}/drain", lambda: schemas.fleet.CellShown)
+resume_shard = Route("POST", "/cells/{name}/resume", lambda: schemas.fleet.CellShown)
+remove_shard = Route("DELETE", "/cells/{name}", _no_json)
 
 list_nodes = Route("GET", "/nodes", lambda: schemas.nodes.NodePage)
 show_node = Route("GET", "/nodes/{name}", lambda: schemas.nodes.NodeShown)
@@ -117,7 +117,7 @@ list_results = Route(
 )
 ready_model = Route("HEAD", "/jobs/{job}/versions/{version}/model", _no_json)
 download_model = Route("GET", "/jobs/{job}/versions/{version}/model", _no_json)
-promote_version = Route(
+keep_version = Route(
     "POST", "/jobs/{job}/versions/{version}/promote", lambda: schemas.jobs.JobShown
 )
 roll_back = Route("POST", "/jobs/{job}/versions/{version}/rollback", lambda: schemas.jobs.JobShown)
@@ -137,14 +137,14 @@ sign_release = Route("PUT", "/releases/{name}/signature", lambda: schemas.releas
 promote_release = Route("POST", "/releases/{name}/promote", lambda: schemas.releases.ReleaseStory)
 retry_release = Route("POST", "/releases/{name}/retry", lambda: schemas.releases.ReleaseStory)
 approve_release = Route("POST", "/releases/{name}/approve", lambda: schemas.releases.ReleaseStory)
-take_back_release = Route(
+roll_back_release = Route(
     "POST", "/releases/{name}/take-back", lambda: schemas.releases.ReleaseStory
 )
 announce_publishers = Route("PUT", "/publishers", _no_json)
 show_proof = Route("GET", "/releases/{name}/proof", lambda: schemas.releases.Proof)
 download_release_file = Route("GET", "/releases/{name}/files/{digest}", _no_json)
 download_code = Route("GET", "/releases/{name}/code", _no_json)
-list_field_errors = Route(
+list_production_errors = Route(
     "GET", "/releases/{name}/field", lambda: Page[schemas.production_error.FieldSampleShown]
 )
 
@@ -156,13 +156,13 @@ preview_evaluation = Route(
 create_evaluation = Route(
     "POST", "/jobs/{job}/versions/{version}/evaluations", lambda: schemas.queries.QuestionShown
 )
-preview_question = Route("POST", "/question-previews", lambda: schemas.queries.QuestionPreview)
-create_question = Route("POST", "/questions", lambda: schemas.queries.QuestionShown)
-list_questions = Route("GET", "/questions", lambda: Page[schemas.queries.QuestionListed])
-show_question = Route("GET", "/questions/{name}", lambda: schemas.queries.QuestionShown)
-close_question = Route("POST", "/questions/{name}/close", lambda: schemas.queries.QuestionShown)
-cancel_question = Route("POST", "/questions/{name}/cancel", lambda: schemas.queries.QuestionShown)
-delete_question = Route("DELETE", "/questions/{name}", _no_json)
+preview_query = Route("POST", "/question-previews", lambda: schemas.queries.QuestionPreview)
+create_query = Route("POST", "/questions", lambda: schemas.queries.QuestionShown)
+list_queries = Route("GET", "/questions", lambda: Page[schemas.queries.QuestionListed])
+show_query = Route("GET", "/questions/{name}", lambda: schemas.queries.QuestionShown)
+close_query = Route("POST", "/questions/{name}/close", lambda: schemas.queries.QuestionShown)
+cancel_query = Route("POST", "/questions/{name}/cancel", lambda: schemas.queries.QuestionShown)
+delete_query = Route("DELETE", "/questions/{name}", _no_json)
 
 list_alerts = Route("GET", "/alerts", lambda: schemas.system.Alerts)
 list_entries = Route("GET", "/audit", lambda: Page[schemas.system.Entry])

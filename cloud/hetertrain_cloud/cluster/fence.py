@@ -58,7 +58,7 @@ class LeaseFence:
 
     def __init__(self, lease: Lease, objects: Objects, directory: Path) -> None:
         self._lease, self._publisher = lease, Publisher(lease, objects, directory)
-        self._publisher.mark_promoted()
+        self._publisher.mark_kept()
         self._log = get_logger(job=lease.job, epoch=lease.epoch)
         self._link: FencedLink | None = None
         self._store: Store | None = None
@@ -132,7 +132,7 @@ class LeaseFence:
 
     def _publish_history(self) -> None:
         self._publisher.publish_history()
-        self._publisher.mark_promoted()
+        self._publisher.mark_kept()
 
     def _keep_publishing(self, what: str, publish: Callable[[], None], seconds: float) -> None:
         delay, wait_seconds, is_last = RetryDelay(seconds_max=RETRY_SECONDS_MAX), seconds, False

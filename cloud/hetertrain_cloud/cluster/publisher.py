@@ -135,7 +135,7 @@ class Publisher:
             self._digests[identity] = digest_of(file)
         return self._digests[identity]
 
-    def mark_promoted(self) -> None:
+    def mark_kept(self) -> None:
         """Give each promoted version an empty file in the job's folder, where the aggregator looks
         for the versions whose history must stay.
         """

@@ -33,11 +33,11 @@ from hetertrain_cloud.control.db.tables import (
     AuditEntry,
     AuditHead,
     BrokerGuest,
-    Cell,
     Job,
     Node,
     Release,
     ReleaseVerdict,
+    Shard,
 )
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.nodes.node_reasons import store_failure
@@ -61,7 +61,7 @@ IDLE = ("no_active_nodes", "nodes_elsewhere", "members")
 
 
 class Problem(StrEnum):
-    """The keys of ``Cell.problems``. An accepted check-in renews all but ``STORE``."""
+    """The keys of ``Shard.problems``. An accepted check-in renews all but ``STORE``."""
 
     CLOCK = "clock"
     DISK = "disk"
@@ -76,7 +76,7 @@ def newest_order(transaction: Transaction) -> int:
     return transaction.scalars(select(AuditHead.number)).one()
 
 
-def note_check_in(transaction: Transaction, cell: Cell, said: CheckIn, now: datetime) -> None:
+def note_check_in(transaction: Transaction, cell: Shard, said: CheckIn, now: datetime) -> None:
     """Record an accepted check-in of a depot."""
     if cell.checked_in_at is None:  # A new depot holds nothing that an earlier order could undo.
         cell.rights_heard = cell.assignments_heard = newest_order(transaction)
@@ -105,17 +105,19 @@ def note_refusal(transaction: Transaction, name: str, why: str) -> None:
     """Keep why a signed check-in was refused. It may have been a replay, so this is no problem
     until the depot itself fails to check in.
     """
-    transaction.execute(update(Cell).where(Cell.name == name, Cell.is_depot).values(refusal=why))
+    transaction.execute(update(Shard).where(Shard.name == name, Shard.is_depot).values(refusal=why))
 
 
 def note_heard(
     transaction: Transaction, name: str, mark: InstrumentedAttribute[int], number: int
 ) -> None:
-    """Advance ``Cell.rights_heard`` or ``Cell.assignments_heard``."""
-    transaction.execute(update(Cell).where(Cell.name == name, mark < number).values({mark: number}))
+    """Advance ``Shard.rights_heard`` or ``Shard.assignments_heard``."""
+    transaction.execute(
+        update(Shard).where(Shard.name == name, mark < number).values({mark: number})
+    )
 
 
-def news(cell: Cell, record: DepotShown, live: LiveFleet, *, is_mute: bool) -> dict[str, object]:
+def news(cell: Shard, record: DepotShown, live: LiveFleet, *, is_mute: bool) -> dict[str, object]:
     """Return the columns that a connected depot's heartbeats change; empty: nothing is due.
 
     Args:
@@ -156,9 +158,9 @@ def read(
     Args:
         about: if given, the records list only the order that concerns this node or release.
     """
-    active = select(Node.name).where(Node.name == Cell.name, Node.state == "active").exists()
-    query = select(Cell).where(Cell.is_depot, active).order_by(Cell.name)
-    rows = transaction.scalars(query if names is None else query.where(Cell.name.in_(names))).all()
+    active = select(Node.name).where(Node.name == Shard.name, Node.state == "active").exists()
+    query = select(Shard).where(Shard.is_depot, active).order_by(Shard.name)
+    rows = transaction.scalars(query if names is None else query.where(Shard.name.in_(names))).all()
     if not rows:
         return []
     orders = _Orders(transaction, rows, about)
@@ -168,7 +170,7 @@ def read(
 
 
 def _record(
-    cell: Cell, live: LiveFleet, now: datetime, orders: _Orders, running: set[str]
+    cell: Shard, live: LiveFleet, now: datetime, orders: _Orders, running: set[str]
 ) -> DepotShown:
     is_connected = live.is_online(cell.name)
     contact_at = now if is_connected else cell.seen_at
@@ -209,7 +211,7 @@ class _Orders:
     """The orders that some depot has not confirmed. Vehicles are read only if there is one."""
 
     def __init__(
-        self, transaction: Transaction, depots: Sequence[Cell], about: Node | Release | None
+        self, transaction: Transaction, depots: Sequence[Shard], about: Node | Release | None
     ) -> None:
         self._transaction, self._depots = transaction, depots
         self._rollouts: dict[str, tuple[Rollout, datetime, dict[str, str]]] = {}
@@ -235,7 +237,7 @@ class _Orders:
         behind = [each.name for each in self._depots if each.assignments_heard < newest]
         return _vehicles(self._transaction, behind)
 
-    def unconfirmed_by(self, depot: Cell, contact_at: datetime) -> Iterator[UnconfirmedOrder]:
+    def unconfirmed_by(self, depot: Shard, contact_at: datetime) -> Iterator[UnconfirmedOrder]:
         """Yield the orders that a depot has not confirmed."""
         assigned = [each for each in self._assigned if each.number > depot.assignments_heard]
         for each in assigned:
@@ -291,8 +293,8 @@ def of_node(
     transaction: Transaction, live: LiveFleet, now: datetime, node: str
 ) -> DepotShown | None:
     """Return the depot through which a vehicle has last reported; None: it uses none."""
-    homes = select(Cell).join(BrokerGuest, BrokerGuest.broker == Cell.name)
-    homes = homes.where(Cell.is_depot, BrokerGuest.node == node)
+    homes = select(Shard).join(BrokerGuest, BrokerGuest.broker == Shard.name)
+    homes = homes.where(Shard.is_depot, BrokerGuest.node == node)
     seen = live.node(node)
     for cell in transaction.scalars(homes.order_by(BrokerGuest.heard_at.desc())).all():
         if seen is None or seen.via in shards.gateway_names(cell):

@@ -32,7 +32,14 @@ from hetertrain_cloud.control.access.pki.authority import (
 )
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
-from hetertrain_cloud.control.db.tables import Cell, Claim, Job, ListOfCells, Node, number_after
+from hetertrain_cloud.control.db.tables import (
+    EnrolmentToken,
+    Job,
+    Node,
+    Shard,
+    ShardList,
+    number_after,
+)
 from hetertrain_cloud.control.jobs.jobs import running_first
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.nodes.live import LiveFleet
@@ -43,9 +50,9 @@ from hetertrain_core.base.text import many
 from hetertrain_core.identity.check_in import (
     GATEWAYS_MAX,
     SIGNED_PREFIX,
-    CellJob,
     CheckIn,
     GatewayFigures,
+    ShardJob,
 )
 from hetertrain_core.identity.security import read_request
 from hetertrain_core.protocol import topics
@@ -98,7 +105,7 @@ def _check_date(said: CheckIn, now: datetime) -> None:
         raise ProblemError(403, "cell_clock_wrong", text)
 
 
-def check_in(change: Change, said: CheckIn, node: Node, reserved_hosts: Collection[str]) -> Cell:
+def check_in(change: Change, said: CheckIn, node: Node, reserved_hosts: Collection[str]) -> Shard:
     """Note how a cell is.
 
     Raises:
@@ -107,12 +114,14 @@ def check_in(change: Change, said: CheckIn, node: Node, reserved_hosts: Collecti
     """
     _check_date(said, change.now)
     transaction, (host,) = change.transaction, normal_hosts([said.host])
-    cell = transaction.get(Cell, node.name, with_for_update=True)
+    cell = transaction.get(Shard, node.name, with_for_update=True)
     _check_host(change, node, host, reserved_hosts)
     if cell is None:
-        if (transaction.scalar(select(func.count()).select_from(Cell)) or 0) >= CELLS_MAX:
+        if (transaction.scalar(select(func.count()).select_from(Shard)) or 0) >= CELLS_MAX:
             raise conflict("cells_full", f"there are {CELLS_MAX} shards: remove one first")
-        cell = Cell(name=node.name, host=host, port=said.port, state="starting", seen_at=change.now)
+        cell = Shard(
+            name=node.name, host=host, port=said.port, state="starting", seen_at=change.now
+        )
         change.add(cell, "cell_added")
     # Vehicles may have given it up while one of its gateways started.
     were_up = {each["job"] for each in cell.gateways if each["is_up"]}
@@ -131,8 +140,8 @@ def check_in(change: Change, said: CheckIn, node: Node, reserved_hosts: Collecti
 
 def _check_host(change: Change, node: Node, host: str, reserved: Collection[str]) -> None:
     """Whoever has a certificate for a host can pose as the server there."""
-    allowed = change.transaction.get_one(Claim, node.claim).cell_hosts or []
-    other = change.transaction.scalar(select(Cell.name).where(Cell.host == host))
+    allowed = change.transaction.get_one(EnrolmentToken, node.claim).cell_hosts or []
+    other = change.transaction.scalar(select(Shard.name).where(Shard.host == host))
     if not any(_allows(pattern, node.name, host) for pattern in allowed):
         hosts = ", ".join(allowed) or "none"
         why = f"its enrolment token allows {hosts} (see enrolment-token create --shard-host)"
@@ -168,8 +177,8 @@ def broker_certificate(
 
 
 def assign_jobs(
-    change: Change, authority: Authority, cell: Cell, node: Node
-) -> tuple[list[CellJob], list[Node]]:
+    change: Change, authority: Authority, cell: Shard, node: Node
+) -> tuple[list[ShardJob], list[Node]]:
     """Give a cell a gateway for each job that runs or that it asks for, and retire those of deleted
     jobs. Return all jobs, and the nodes whose rights have changed.
 
@@ -182,7 +191,7 @@ def assign_jobs(
     asked = {each["job"] for each in cell.gateways}
     if cell.is_depot:
         enrolment.certify_again(change, authority, node)
-    found = [CellJob(name=topics.NO_JOB, is_running=True, certificate=node.certificate)]
+    found = [ShardJob(name=topics.NO_JOB, is_running=True, certificate=node.certificate)]
     for place, job in enumerate(jobs):
         runs, certificate = job.wanted == "running" and job.state != "completed", None
         is_foreseen = (runs or cell.is_depot) and place < GATEWAYS_MAX
@@ -192,12 +201,12 @@ def assign_jobs(
                 enrolment.certify_again(change, authority, gateway)
             certificate = None if gateway is None else gateway.certificate
             changed += [gateway] if gateway is not None and is_changed else []
-        found.append(CellJob(name=job.name, is_running=runs, certificate=certificate))
+        found.append(ShardJob(name=job.name, is_running=runs, certificate=certificate))
     return found, changed
 
 
 def _gateway(
-    change: Change, authority: Authority, cell: Cell, node: Node, job: Job
+    change: Change, authority: Authority, cell: Shard, node: Node, job: Job
 ) -> tuple[Node | None, bool]:
     """Return a cell's gateway for a job, and whether it changed. None: it was revoked, or another
     node has its name.
@@ -206,7 +215,7 @@ def _gateway(
     gateway = change.transaction.get(Node, name)
     if gateway is not None:
         is_former = gateway.state == "decommissioned" and gateway.role == GATEWAY_ROLE
-        is_own = job.name in cell.jobs or (is_former and _cell_of(gateway) == cell.name)
+        is_own = job.name in cell.jobs or (is_former and _shard_of(gateway) == cell.name)
         if not is_own or gateway.state == "revoked":
             return None, False
         wanted = ("active", node.public_key, labels)
@@ -216,12 +225,12 @@ def _gateway(
     return enrolment.enrol_gateway(change, authority, name, node, labels), True
 
 
-def _cell_of(gateway: Node) -> str:
+def _shard_of(gateway: Node) -> str:
     return read_request(gateway.request)[0]
 
 
 def _expel_gateways(
-    change: Change, cell: Cell, state: str, but: Collection[str] = ()
+    change: Change, cell: Shard, state: str, but: Collection[str] = ()
 ) -> list[Node]:
     gone = [job for job in cell.jobs if job not in but]
     cell.jobs = [job for job in cell.jobs if job in but]
@@ -235,28 +244,28 @@ def _expel(change: Change, name: str, state: str) -> Node:
     return enrolment.expel(change, name, state, bars_name=state == "revoked")
 
 
-def gateway_names(cell: Cell) -> list[str]:
+def gateway_names(cell: Shard) -> list[str]:
     """Return the nodes that share a cell's broker."""
     return [gateway_name(cell.name, job) for job in (topics.NO_JOB, *cell.jobs)]
 
 
-def is_up(cell: Cell, now: datetime) -> bool:
+def is_up(cell: Shard, now: datetime) -> bool:
     """Tell whether a cell's process checks in."""
     return now < cell.seen_at + SILENCE
 
 
-def total(cell: Cell, figure: str) -> int:
+def total(cell: Shard, figure: str) -> int:
     """Return the sum of a figure over a cell's gateways, by its last check-in."""
     return sum(each[figure] for each in cell.gateways)
 
 
-def order_drain(change: Change, name: str, *, is_to_drain: bool) -> Cell:
+def order_drain(change: Change, name: str, *, is_to_drain: bool) -> Shard:
     """Have a cell drain, or serve again.
 
     Raises:
         ProblemError: 404.
     """
-    cell = change.find(Cell, name)
+    cell = change.find(Shard, name)
     if cell.is_to_drain != is_to_drain:
         cell.is_to_drain = is_to_drain
         change.note("cell_drained" if is_to_drain else "cell_resumed", cell)
@@ -269,7 +278,7 @@ def remove(change: Change, name: str, *, is_forced: bool) -> list[Node]:
     Raises:
         ProblemError: 404; 409, it may hold updates that would be lost.
     """
-    cell = change.find(Cell, name)
+    cell = change.find(Shard, name)
     if not is_forced and (obstacle := _obstacle(cell, change.now)):
         text = f"{name} {obstacle}, or use --force and lose what it has not forwarded"
         raise conflict("cell_not_drained", text)
@@ -280,7 +289,7 @@ def remove(change: Change, name: str, *, is_forced: bool) -> list[Node]:
     return nodes
 
 
-def _obstacle(cell: Cell, now: datetime) -> str:
+def _obstacle(cell: Shard, now: datetime) -> str:
     """Say why a cell cannot be removed without loss, and what helps; empty: it can."""
     if cell.state != "drained":
         if not (cell.is_depot or is_up(cell, now)):
@@ -294,10 +303,10 @@ def _obstacle(cell: Cell, now: datetime) -> str:
     return f"holds {', '.join(held)}: let the shard and the job run" if held else ""
 
 
-def due_cells(transaction: Transaction, lost_before: datetime | None) -> Sequence[str]:
+def due_shards(transaction: Transaction, lost_before: datetime | None) -> Sequence[str]:
     """Return the cells to ``take_out``: expelled ones, and those silent since before a time."""
     # Each cell has a node. With an inner join, SQLite would walk over all nodes, each second.
-    found = transaction.execute(select(Cell, Node.state).outerjoin(Node, Node.name == Cell.name))
+    found = transaction.execute(select(Shard, Node.state).outerjoin(Node, Node.name == Shard.name))
     return [
         cell.name
         for cell, state in found
@@ -310,7 +319,7 @@ def take_out(change: Change, name: str) -> list[Node]:
     """Take a cell off the list until it checks in. If its node was expelled, so are its gateways,
     which have the same key; return these.
     """
-    node, cell = change.find(Node, name), change.find(Cell, name)
+    node, cell = change.find(Node, name), change.find(Shard, name)
     cell.is_listed, cell.state = False, cell.state if cell.state == "drained" else "lost"
     if node.state == "active":
         return []
@@ -327,13 +336,13 @@ def addresses(transaction: Transaction) -> tuple[CellAddress, ...]:
             epoch=cell.epoch,
             is_draining=cell.is_to_drain or cell.state == "draining",
         )
-        for cell in transaction.scalars(select(Cell).where(Cell.is_listed).order_by(Cell.name))
+        for cell in transaction.scalars(select(Shard).where(Shard.is_listed).order_by(Shard.name))
     )
 
 
 def stored_list(transaction: Transaction) -> CellList | None:
     """Return the newest list, to be signed; None: there never was a cell."""
-    row = transaction.get(ListOfCells, 1)
+    row = transaction.get(ShardList, 1)
     if row is None:
         return None
     cells = tuple(CellAddress(**each) for each in row.cells)
@@ -342,7 +351,7 @@ def stored_list(transaction: Transaction) -> CellList | None:
 
 def known_gateways(transaction: Transaction, expelled: Collection[str]) -> Gateways:
     """Return what decides vehicles' usual routes, given the names of the ``expelled`` gateways."""
-    found = transaction.scalars(select(Cell))
+    found = transaction.scalars(select(Shard))
     return Gateways(
         listed=stored_list(transaction) or CellList(number=0),
         shards={gateway: cell.name for cell in found for gateway in gateway_names(cell)},
@@ -352,7 +361,7 @@ def known_gateways(transaction: Transaction, expelled: Collection[str]) -> Gatew
 
 def store_list(transaction: Transaction, now: datetime) -> None:
     """Make the next list of the cells as they are."""
-    row = transaction.get(ListOfCells, 1, with_for_update=True) or ListOfCells(id=1, number=0)
+    row = transaction.get(ShardList, 1, with_for_update=True) or ShardList(id=1, number=0)
     fleet = transaction.scalar(select(func.count()).where(Node.state == "active")) or 0
     seconds = min(max(SPREAD_SECONDS_MIN, fleet / MOVING_PER_SECOND), SPREAD_SECONDS_MAX)
     row.cells = [asdict(cell) for cell in addresses(transaction)]
@@ -361,7 +370,7 @@ def store_list(transaction: Transaction, now: datetime) -> None:
     transaction.flush()
 
 
-def figures(cell: Cell, live: LiveFleet, *, is_heard: bool) -> list[GatewayFigures]:
+def figures(cell: Shard, live: LiveFleet, *, is_heard: bool) -> list[GatewayFigures]:
     """Return a cell's gateways. One that has fallen silent has no sessions, whatever it said."""
     down = {} if is_heard and not cell.is_depot else {"is_up": False, "sessions": 0}
     gateways = {each["job"]: GatewayFigures(**each | down) for each in cell.gateways}
@@ -371,7 +380,7 @@ def figures(cell: Cell, live: LiveFleet, *, is_heard: bool) -> list[GatewayFigur
 
 
 def describe(
-    cell: Cell, now: datetime, live: LiveFleet, depot: DepotShown | None = None
+    cell: Shard, now: datetime, live: LiveFleet, depot: DepotShown | None = None
 ) -> CellShown:
     """Describe a cell, given its record if it is a depot."""
     is_heard = live.is_online(cell.name) if cell.is_depot else is_up(cell, now)
@@ -389,7 +398,7 @@ def describe(
     )
 
 
-def _connected(depot: Cell, live: LiveFleet) -> Iterator[GatewayFigures]:
+def _connected(depot: Shard, live: LiveFleet) -> Iterator[GatewayFigures]:
     """Yield the figures of a depot's connected gateways, from their heartbeats."""
     for job in (topics.NO_JOB, *depot.jobs):
         ((seen, is_online),) = live.presence([name := gateway_name(depot.name, job)])

@@ -69,7 +69,7 @@ class Harm:
             # The others are judged on the same version as the node, which may be learnt by now.
             judged = [version for version in complete if version <= each.evidence.version]
             if each.trial == "open":
-                found[node] = self._after_trial(each, complete)
+                found[node] = self._after_suspension(each, complete)
             elif judged and each.num_unrelated >= IN_A_ROW and not each.is_suspended:
                 found[node] = self._verdict(node, judged[-1], share)
         return found
@@ -100,7 +100,7 @@ class Harm:
         is_final = is_faulty or evidence.is_gross or evidence.is_stuck or not is_new
         return replace(suspended, trial="none" if is_final else "open")
 
-    def _after_trial(self, suspect: Suspect, complete: Sequence[int]) -> Suspect:
+    def _after_suspension(self, suspect: Suspect, complete: Sequence[int]) -> Suspect:
         since = [version for version in complete if version >= suspect.suspended_in]
         if len(since) <= TRIAL_ROUNDS or not self._is_steady(since[-1], since[-1 - TRIAL_ROUNDS]):
             return suspect

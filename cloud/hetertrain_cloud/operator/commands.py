@@ -156,8 +156,8 @@ def _count_software(client: Client, a: argparse.Namespace) -> None:
         sys.stderr.write(f"not listed: {many(more, 'more version')}\n")
 
 
-def _remove_cell(client: Client, a: argparse.Namespace) -> None:
-    client.send(routes.remove_cell(a.name, force=a.force))
+def _remove_shard(client: Client, a: argparse.Namespace) -> None:
+    client.send(routes.remove_shard(a.name, force=a.force))
 
 
 @reading_answers()
@@ -350,22 +350,22 @@ COMMANDS = (
     listing(
         "shard list",
         "list the shards and depots",
-        routes.list_cells,
-        rows.cell_row,
-        note=rows.cell_note,
+        routes.list_shards,
+        rows.shard_row,
+        note=rows.shard_note,
     ),
-    call("shard show", "show a shard and its gateways", routes.show_cell, NAME),
+    call("shard show", "show a shard and its gateways", routes.show_shard, NAME),
     call(
         "shard drain",
         "move a shard's vehicles to other shards, and forward its backlog",
-        routes.drain_cell,
+        routes.drain_shard,
         NAME,
     ),
-    call("shard resume", "return a drained shard to service", routes.resume_cell, NAME),
+    call("shard resume", "return a drained shard to service", routes.resume_shard, NAME),
     command(
         "shard remove",
         "remove a drained shard, and decommission its gateways",
-        _remove_cell,
+        _remove_shard,
         NAME,
         argument(
             "--force",
@@ -373,11 +373,16 @@ COMMANDS = (
             help="remove it even if it is not drained, and lose its backlog",
         ),
     ),
-    listing("enrolment-token list", "list enrolment tokens", routes.list_claims, rows.claim_row),
+    listing(
+        "enrolment-token list",
+        "list enrolment tokens",
+        routes.list_enrolment_tokens,
+        rows.enrolment_token_row,
+    ),
     call(
         "enrolment-token create",
         "create an enrolment token",
-        routes.create_claim,
+        routes.create_enrolment_token,
         argument(
             "--role",
             **ROLE,
@@ -410,7 +415,7 @@ COMMANDS = (
     deletion(
         "enrolment-token revoke",
         "revoke an enrolment token",
-        routes.revoke_claim,
+        routes.revoke_enrolment_token,
         argument("name", help="its id, from enrolment-token list"),
     ),
     listing("job list", "list jobs", routes.list_jobs, rows.job_row),
@@ -548,7 +553,7 @@ COMMANDS = (
     call(
         "version keep",
         "keep a version permanently; this releases nothing",
-        routes.promote_version,
+        routes.keep_version,
         JOB,
         VERSION,
         prints=show_job,

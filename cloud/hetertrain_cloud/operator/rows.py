@@ -79,7 +79,7 @@ def gateway_row(gateway: GatewayShown) -> Row:
     }
 
 
-def cell_row(cell: CellShown) -> Row:
+def shard_row(cell: CellShown) -> Row:
     """Return a row of ``shard list``."""
     return {
         "name": cell.name,
@@ -95,13 +95,13 @@ def cell_row(cell: CellShown) -> Row:
     }
 
 
-def cell_note(cell: CellShown) -> str:
+def shard_note(cell: CellShown) -> str:
     """Return what ``shard list`` says of a depot below its table."""
     text = depot_text.trouble(cell.depot) if cell.depot else ""
     return text and f"{text}."
 
 
-def claim_row(claim: ClaimShown) -> Row:
+def enrolment_token_row(claim: ClaimShown) -> Row:
     """Return a row of ``enrolment-token list``."""
     return {
         "id": claim.id,
@@ -223,7 +223,7 @@ def vehicle_row(vehicle: VehicleShown) -> Row:
     }
 
 
-def question_row(question: QuestionListed) -> Row:
+def query_row(question: QuestionListed) -> Row:
     """Return a row of ``query list``."""
     asked = question.evaluation
     return {

@@ -13,7 +13,7 @@ from sqlalchemy import select
 
 from hetertrain_cloud.control.coverage.tally import Tally
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.tables import AuditHead, Job, ListOfCells
+from hetertrain_cloud.control.db.tables import AuditHead, Job, ShardList
 from hetertrain_cloud.control.jobs.exclusion import exclusions_of
 from hetertrain_cloud.control.jobs.groups import group_places
 from hetertrain_cloud.control.releases.released_versions import released_versions
@@ -72,7 +72,7 @@ class ExclusionsWriter:
             return
         with self._database.read() as transaction:
             entry = transaction.scalars(select(AuditHead.number)).one()
-            numbers = entry, transaction.scalar(select(ListOfCells.number))
+            numbers = entry, transaction.scalar(select(ShardList.number))
             if numbers == before.numbers or (job := transaction.get(Job, name)) is None:
                 return
             found, released = exclusions_of(transaction, job), released_versions(transaction, job)

@@ -24,7 +24,7 @@ class NewVersion:
     senders: frozenset[str] = frozenset()
     """The vehicles and gateways that delivered the contributions to the cloud."""
     decision: Decision | None = None
-    """As in ``CutRecord``, like ``shares``."""
+    """As in ``AggregationRecord``, like ``shares``."""
     shares: Mapping[str, float] = field(default_factory=dict)
     cells: Mapping[str, Collection[str]] = field(default_factory=dict)
     """By gateway, the nodes whose contributions it has relayed."""

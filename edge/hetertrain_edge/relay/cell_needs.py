@@ -16,8 +16,8 @@ from hetertrain_core.protocol.link_events import Outgoing
 from hetertrain_core.protocol.messages import Assignment, WantedJob
 from hetertrain_core.releases.messages import Alternatives, Release, Shadows
 from hetertrain_core.transport import mqtt
+from hetertrain_edge.relay.cell_assignments import CellAssignments
 from hetertrain_edge.relay.cell_files import CellFiles
-from hetertrain_edge.relay.cell_orders import CellOrders
 from hetertrain_edge.relay.interface import Relay
 from hetertrain_edge.shard_contract import INSTRUCTIONS_FILE
 
@@ -26,7 +26,7 @@ class Prefetching(Relay):
     """Lists a depot's assignments for the control plane, and fetches the files that they name."""
 
     def __init__(
-        self, depot: str, folder: Path, orders: CellOrders, files: CellFiles, north: Channel
+        self, depot: str, folder: Path, orders: CellAssignments, files: CellFiles, north: Channel
     ) -> None:
         self._depot, self._orders, self._files, self._north = depot, orders, files, north
         self._needs: dict[str, tuple[int, tuple[WantedJob, ...], tuple[str, ...]]] = {}

@@ -29,7 +29,7 @@ JOBLESS_SECONDS = 60.0
 """Such a vehicle's heartbeat is passed on so often at most."""
 
 
-class CellQuestions(Relay):
+class CellQueries(Relay):
     """One gateway's relay, between its cell's link (south) and the cloud's (north)."""
 
     def __init__(self, gateway: str, job: str, north: Channel, south: Channel) -> None:

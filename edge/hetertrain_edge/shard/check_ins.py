@@ -47,7 +47,7 @@ from hetertrain_core.identity.security import Signer, rewrite
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.exchanges.shards import gateway_name
 from hetertrain_edge.shard.revocations import newly_locked_out, with_plugin_right
-from hetertrain_edge.shard.settings import CellSettings
+from hetertrain_edge.shard.settings import ShardSettings
 from hetertrain_edge.shard_contract import INSTRUCTIONS_FILE as FILE
 
 PAUSE_SECONDS_MIN = 0.5
@@ -85,7 +85,7 @@ class Refused:
     error: HetertrainError
 
 
-def saved_instructions(settings: CellSettings) -> Instructions | None:
+def saved_instructions(settings: ShardSettings) -> Instructions | None:
     """Return the last instructions; None: there are none that can be read."""
     try:
         return Instructions.model_validate_json((settings.directory / FILE).read_bytes())
@@ -116,7 +116,7 @@ class CheckIns(threading.Thread):
 
     def __init__(
         self,
-        settings: CellSettings,
+        settings: ShardSettings,
         put: Callable[[Instructed | Refused], None],
         log: Logger,
         clock: Callable[[], float] = time.monotonic,

@@ -16,10 +16,10 @@ from hetertrain_core.protocol.messages import NodeState
 from hetertrain_core.transport import mqtt
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
 from hetertrain_edge.relay.shard_presence import Shard
-from hetertrain_edge.service import EdgeService, EdgeSettings
+from hetertrain_edge.service import GatewayService, GatewaySettings
 
 
-class GatewaySettings(EdgeSettings):
+class ShardGatewaySettings(GatewaySettings):
     """An edge's settings, as its cell makes them."""
 
     is_depot: bool = False
@@ -56,13 +56,17 @@ class GatewaySettings(EdgeSettings):
         return True
 
 
-def run_gateway(settings: dict[str, Any], pipe: Connection, level: str, is_json: bool) -> None:
+def run_shard_gateway(
+    settings: dict[str, Any], pipe: Connection, level: str, is_json: bool
+) -> None:
     """Be one of a cell's gateways."""
     configure(level, json=is_json)
     os.setsid()  # After Ctrl-C it must outlast the drain.
     end_with_parent()
     try:
-        EdgeService(GatewaySettings(**settings), shard=Shard(pipe, settings["is_depot"])).run()
+        GatewayService(
+            ShardGatewaySettings(**settings), shard=Shard(pipe, settings["is_depot"])
+        ).run()
     except HetertrainError as error:
         get_logger(node=settings["node"]).error("gateway_failed", error=str(error))
         raise SystemExit(error.exit_code) from error

@@ -12,12 +12,12 @@ from collections.abc import Callable
 from typing import Any
 
 from hetertrain_core.base.logging import Logger
-from hetertrain_core.identity.check_in import GATEWAYS_MAX, CellJob, GatewayFigures, Instructions
+from hetertrain_core.identity.check_in import GATEWAYS_MAX, GatewayFigures, Instructions, ShardJob
 from hetertrain_core.identity.known_brokers import brokers_file
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.exchanges.shards import CellPresence, gateway_name
 from hetertrain_edge.shard.gateway_process import GatewayProcess, Run
-from hetertrain_edge.shard.settings import CellSettings
+from hetertrain_edge.shard.settings import ShardSettings
 from hetertrain_edge.shard_contract import EMPTY_FILE
 
 STARTING_SECONDS = 30.0
@@ -30,13 +30,13 @@ class Gateways:
 
     def __init__(
         self,
-        settings: CellSettings,
+        settings: ShardSettings,
         settings_of: Callable[[str], dict[str, Any]],
         run: Run,
         log: Logger,
     ) -> None:
         self._settings, self._settings_of, self._run, self._log = settings, settings_of, run, log
-        self._jobs: dict[str, CellJob] = {}
+        self._jobs: dict[str, ShardJob] = {}
         self.processes: dict[str, GatewayProcess] = {}
         """By job."""
         self._waiting: dict[str, GatewayFigures] = {}

@@ -51,10 +51,10 @@ from hetertrain_core.transport.brokers.mosquitto import (
 )
 from hetertrain_core.transport.http.probes import ProbeServer
 from hetertrain_edge.shard.check_ins import CheckIns, Instructed, Refused, saved_instructions
-from hetertrain_edge.shard.gateway import GatewaySettings, run_gateway
+from hetertrain_edge.shard.gateway import ShardGatewaySettings, run_shard_gateway
 from hetertrain_edge.shard.gateways import Gateways
 from hetertrain_edge.shard.revocations import disconnect
-from hetertrain_edge.shard.settings import CellSettings
+from hetertrain_edge.shard.settings import ShardSettings
 
 LOOK_SECONDS = 0.5
 LEAVING_PER_SECOND = 100
@@ -71,11 +71,11 @@ crlfile {REVOCATIONS_FILE}
 Input = tuple[Literal["north", "south"], mqtt.Event] | Instructed | Refused
 
 
-class CellService:
+class ShardService:
     """One cell at work."""
 
     def __init__(
-        self, settings: CellSettings, log_level: str, *, logs_json: bool, host: Host = REAL_HOST
+        self, settings: ShardSettings, log_level: str, *, logs_json: bool, host: Host = REAL_HOST
     ) -> None:
         """Take the volume. ``host`` provides the cell's clock and its links.
 
@@ -93,7 +93,7 @@ class CellService:
         self._host = host
         self._mailbox: Mailbox[Input] = host.new_mailbox()
         self._check_ins = CheckIns(settings, self._mailbox.put, self._log, host.monotonic)
-        run = partial(run_gateway, level=log_level, is_json=logs_json)
+        run = partial(run_shard_gateway, level=log_level, is_json=logs_json)
         self._gateways = Gateways(settings, self._gateway_settings, run, self._log)
         self._told: Instructions | None = None
         self._links: dict[str, mqtt.Connection] = {}
@@ -203,7 +203,7 @@ class CellService:
 
     def _connect(self) -> None:
         """Listen for the list of cells at the cloud's broker, and for vehicles at our own."""
-        own = GatewaySettings(**self._gateway_settings(topics.NO_JOB))
+        own = ShardGatewaySettings(**self._gateway_settings(topics.NO_JOB))
         north = own.endpoint(f"{own.node}-cell")
         put = self._mailbox.put
         connect = self._host.new_connection

@@ -14,7 +14,7 @@ from hetertrain_core.protocol.messages import NAME_PATTERN
 from hetertrain_edge.updates.forwarding import Form
 
 
-class CellSettings(Settings):
+class ShardSettings(Settings):
     """Settings of one shard, in a data centre or in a depot."""
 
     section: ClassVar[str] = "cell"

@@ -18,7 +18,7 @@ from hetertrain_core.aggregation.momentum import TURNS, blocks_of
 from hetertrain_core.aggregation.queue import LocalStep
 from hetertrain_core.aggregation.server_step import AVERAGE_DECAY, ServerOptimizer
 from hetertrain_core.aggregation.statistics import FleetStatistics
-from hetertrain_core.aggregation.update import Contribution, Mass, Partial, cut
+from hetertrain_core.aggregation.update import Contribution, Mass, Partial, aggregate
 from hetertrain_core.learning.batch_norm.layers import layers_of
 from hetertrain_core.learning.layout import VARIANCE, ParameterLayout, Vector
 from hetertrain_core.learning.policy import Statistics
@@ -66,7 +66,7 @@ class LocalMerge:
         partial, rules = Partial(), recipe.server_step
         partial.add(update, codec.parse(update.payload, before.vector.size), self._lately, recipe)
         heard = Mass(self._fleet.mass(self._lately.examples_cap).nodes | partial.mass.nodes)
-        made = cut(
+        made = aggregate(
             replace(before, version=max(before.version, update.base_version)),
             partial,
             replace(config.weights, fleet_share=step.nodes / len(heard.nodes)),

@@ -17,9 +17,9 @@ from hetertrain_core.identity.control import ControlClient
 from hetertrain_core.identity.enrolment import enrol
 from hetertrain_core.protocol.messages import GATEWAY_ROLE
 from hetertrain_core.storage.files import write_whole
-from hetertrain_edge.service import EdgeSettings
-from hetertrain_edge.shard.service import CellService
-from hetertrain_edge.shard.settings import CellSettings
+from hetertrain_edge.service import GatewaySettings
+from hetertrain_edge.shard.service import ShardService
+from hetertrain_edge.shard.settings import ShardSettings
 from hetertrain_lab.demo.fleet import Fleet, FleetPlan
 from hetertrain_vehicle.settings import VehicleSettings
 
@@ -72,7 +72,7 @@ class Members:
         token = self.client.post("/claims", {"role": GATEWAY_ROLE, "cell_hosts": [DEPOT_HOST]})
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_whole(file := directory / "depot-token", (token["secret"].encode(),))
-        settings = CellSettings(
+        settings = ShardSettings(
             node=DEPOT,
             depot=True,
             control_url=self.client.url,
@@ -90,7 +90,7 @@ class Members:
         for number, edge in enumerate(plan.edges(), 1 + half * plan.num_edges):
             cells[edge.node] = node = f"gateway-{number}"
             enrolled = self._enrol(node, GATEWAY_ROLE, labels=labels)
-            self.fleet.start_edge(EdgeSettings(**enrolled | {"job": job}))
+            self.fleet.start_gateway(GatewaySettings(**enrolled | {"job": job}))
         names = vehicle_names(plan)[half * plan.num_vehicles :]
         for index, planned in enumerate(plan.vehicles()):
             node = names[index]
@@ -137,6 +137,6 @@ def signals_file(plan: FleetPlan, node: str) -> Path:
     return plan.directory / "signals" / f"{node}.json"
 
 
-def run_depot(settings: CellSettings) -> None:
+def run_depot(settings: ShardSettings) -> None:
     """Be the depot."""
-    CellService(settings, "info", logs_json=True).run()
+    ShardService(settings, "info", logs_json=True).run()

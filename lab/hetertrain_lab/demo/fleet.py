@@ -24,7 +24,7 @@ from hetertrain_core.base.errors import HetertrainError
 from hetertrain_core.base.logging import configure
 from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.link.service import end_with_parent
-from hetertrain_edge.service import EdgeService, EdgeSettings
+from hetertrain_edge.service import GatewayService, GatewaySettings
 from hetertrain_lab.demo.proxy import ShapingProxy
 from hetertrain_vehicle.agent import Agent
 from hetertrain_vehicle.settings import VehicleSettings
@@ -74,10 +74,10 @@ class FleetPlan:
             **self.overrides,
         )
 
-    def edges(self) -> list[EdgeSettings]:
+    def edges(self) -> list[GatewaySettings]:
         """Return the gateways' settings."""
         return [
-            EdgeSettings(
+            GatewaySettings(
                 node=f"edge-{index + 1}",
                 job=self.job,
                 state_directory=self.directory,
@@ -126,7 +126,7 @@ class Fleet:
         """Start cloud, gateways and vehicles."""
         self.start_aggregator()
         for edge in self.plan.edges():
-            self.start_edge(edge)
+            self.start_gateway(edge)
         for vehicle in self.plan.vehicles():
             self.start_vehicle(vehicle)
 
@@ -134,9 +134,9 @@ class Fleet:
         """Start the cloud's aggregator."""
         self.start_part("cloud", run_service, AggregatorService, self.plan.aggregator())
 
-    def start_edge(self, settings: EdgeSettings) -> None:
+    def start_gateway(self, settings: GatewaySettings) -> None:
         """Start one gateway."""
-        self.start_part(settings.node, run_service, EdgeService, settings)
+        self.start_part(settings.node, run_service, GatewayService, settings)
 
     def start_vehicle(self, settings: VehicleSettings) -> None:
         """Start one vehicle: its trainer and its agent."""

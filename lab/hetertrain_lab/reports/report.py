@@ -267,7 +267,7 @@ def _write_report(report: Report, directory: Path) -> Path:
     fleet = messages.runs[0]
     pictures = _main_plots(report) | {
         "bytes": draw(partial(_draw_bytes, report=messages), (4.2, 3.4)),
-        "lag": draw(partial(draw_lags, lags=fleet.updates_by_lag), (4.2, 3.4)),
+        "lag": draw(partial(draw_staleness, lags=fleet.updates_by_lag), (4.2, 3.4)),
     }
     for name, png in pictures.items():
         (directory / f"{name}.png").write_bytes(png)
@@ -399,7 +399,7 @@ def _draw_bytes(axes: Any, report: Report) -> None:
     axes.legend(frameon=False, fontsize=8.5, ncols=3, loc="lower left", bbox_to_anchor=(0, 0.98))
 
 
-def draw_lags(axes: Any, lags: dict[int, int]) -> None:
+def draw_staleness(axes: Any, lags: dict[int, int]) -> None:
     """Draw how many versions behind updates were."""
     axes.bar(list(lags), list(lags.values()), 0.85, color=BLUE)
     axes.set_xlabel("staleness (versions behind when merged)")

@@ -10,7 +10,12 @@ from hetertrain_cloud.forecast.schedule import DAY_SECONDS, time_unit
 from hetertrain_core.base.text import epsilon_text
 from hetertrain_lab.page import BLUE, Rows, draw, image, section, write_page
 from hetertrain_lab.reports.live import human_bytes
-from hetertrain_lab.reports.report import draw_lags, evaluation_warnings, format_number, scale_axis
+from hetertrain_lab.reports.report import (
+    draw_staleness,
+    evaluation_warnings,
+    format_number,
+    scale_axis,
+)
 from hetertrain_lab.sim.fleet import Result
 
 
@@ -74,7 +79,7 @@ def write_simulation_page(path: Path, result: Result) -> None:
     if result.evaluations:
         png = draw(lambda axes: _draw_metric(axes, result), (8.6, 3.9))
         parts.append(f"<section>{image(png, 'metric over virtual time')}</section>")
-    png = draw(lambda axes: draw_lags(axes, result.lags), (8.6, 3.0))
+    png = draw(lambda axes: draw_staleness(axes, result.lags), (8.6, 3.0))
     parts.append(f"<section>{image(png, 'staleness of updates')}</section>")
     parts.append(section(result_rows(result)))
     write_page(path, title, parts)

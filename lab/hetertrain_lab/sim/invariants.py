@@ -22,7 +22,7 @@ from hetertrain_core.aggregation.momentum import Block
 from hetertrain_core.aggregation.relay import read_partial
 from hetertrain_core.aggregation.server_step import ServerOptimizer
 from hetertrain_core.aggregation.statistics import FleetStatistics
-from hetertrain_core.aggregation.update import Partial, cut
+from hetertrain_core.aggregation.update import Partial, aggregate
 from hetertrain_core.base.errors import HetertrainError
 from hetertrain_core.learning.batch_norm.layers import Decision, Layer
 from hetertrain_core.learning.layout import VARIANCE, Marks
@@ -152,7 +152,7 @@ class Ledger:
         )
         terms = self.fleet.terms(partial, self.weights, cap, attendance, self.recipe)
         self.optimizer.measures_agreement = self.fleet.ceiling > 0
-        self.checkpoint = cut(
+        self.checkpoint = aggregate(
             before,
             partial,
             terms.weights,

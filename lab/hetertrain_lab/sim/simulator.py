@@ -57,7 +57,7 @@ class SimulatedFleet(Fleet[CloudProcess, VehicleProcess], PlainWorld):
             v.name
             for v in self.vehicles
             if v.is_up or self.garage is None
-            if v.driver.worker.state is State.JOINING and not v.driver.participation.is_standby
+            if v.driver.worker.state is State.JOINING and not v.driver.participation.is_idle
         ]
         if idle:
             raise ViolationError(

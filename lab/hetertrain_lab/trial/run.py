@@ -47,7 +47,7 @@ from hetertrain_lab.trial.analysis.calibration_gain import calibration_gains
 from hetertrain_lab.trial.analysis.explanation import Explanation, explain, pooled_figure
 from hetertrain_lab.trial.analysis.forecast import Forecast, forecast
 from hetertrain_lab.trial.analysis.verdict import Verdict, judge_gap
-from hetertrain_lab.trial.checks.dry_run import library_findings, rehearsal_findings
+from hetertrain_lab.trial.checks.dry_run import dry_run_findings, library_findings
 from hetertrain_lab.trial.checks.growth import growth_warnings
 from hetertrain_lab.trial.checks.probe import Probe, probe_task
 from hetertrain_lab.trial.checks.release_check import check_release
@@ -118,7 +118,7 @@ def conduct(asked: TrialSettings, tell: Tell | None = None) -> TrialResult:
         sys.stderr.writelines(f"{printable(line)}\n" for line in data.summary.splitlines())
         if privacy is not None:
             probe = probe_task(settings, data)
-            findings += _rehearse(probe, data)
+            findings += _dry_run(probe, data)
             return _run_private(probe, data, privacy, findings, skipped, tell)
         chosen, rehearsed = _train(settings, data)
         return _conclude(asked, chosen, data, [*findings, *rehearsed, *skipped()], tell)
@@ -142,9 +142,9 @@ def _train(settings: TrialSettings, data: TrialData) -> tuple[Chosen, list[Findi
     """Run the fleets. Return the one to report, and the findings of its dry run."""
     if settings.compare not in ("", SIZES):
         chosen = compare_values(settings, data, _plan)
-        return chosen, _rehearse(chosen.sample.probe, data)
+        return chosen, _dry_run(chosen.sample.probe, data)
     probe = probe_task(replace(settings, compare="", compare_values=()), data)
-    findings = _rehearse(probe, data)
+    findings = _dry_run(probe, data)
     sample = run_fleet(probe, _plan([probe]))
     if settings.compare:
         return compare_sizes(sample, settings.compare_values), findings
@@ -199,13 +199,13 @@ def _run_private(
 
 
 @working("Starting dry run")
-def _rehearse(probe: Probe, data: TrialData) -> list[Finding]:
+def _dry_run(probe: Probe, data: TrialData) -> list[Finding]:
     """Rehearse the task, and return the findings about it and its data."""
     settings, sound = probe.settings, probe.sound
     original = data.originals.get(sound.id)
     if probe.conversion is not None:
         sys.stderr.writelines(f"{line}\n" for line in probe.conversion.lines())
-    findings = rehearsal_findings(
+    findings = dry_run_findings(
         settings.task, settings.parameters, sound, exports=settings.exports, original=original
     )
     findings += (*probe.findings, *(suspicion("sample_limited", text) for text in data.warnings))

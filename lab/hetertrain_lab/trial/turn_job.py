@@ -27,8 +27,8 @@ from hetertrain_core.protocol.model import Checkpoint, plain_integers
 from hetertrain_lab.sim.learning.fleet_task import attributed_to
 from hetertrain_lab.sim.refusals import Refusals
 from hetertrain_lab.trial.checks.updates import Updates, summarise_updates
+from hetertrain_vehicle.trainer.commands import carry_out_command
 from hetertrain_vehicle.trainer.optimizer.schedules import Progress
-from hetertrain_vehicle.trainer.orders import train_order
 from hetertrain_vehicle.trainer.trainer import Trainer
 from hetertrain_vehicle.worker.large_values import LargeValues
 from hetertrain_vehicle.worker.local_model import LocalModel
@@ -120,11 +120,11 @@ class TurnJob:
         """Leave the share of a turn that is sent in the local model; return the orders' reports."""
         local, model, short = self._local, self.model, min(self._short_steps, steps[0])
         local.rebase(model.vector, share=0.0)
-        vector, first = local.vector[:], self._first_order()
-        reports = [train_order(trainer, first, vector, model.vector, skips=False)]
+        vector, first = local.vector[:], self._first_command()
+        reports = [carry_out_command(trainer, first, vector, model.vector, skips=False)]
         later = replace(first, steps=short - 1, is_fresh=False, has_start=False)
         if later.steps:
-            reports.append(train_order(trainer, later, vector, skips=False))
+            reports.append(carry_out_command(trainer, later, vector, skips=False))
         rules, short_norm = RECIPE.schedule, local.progress_norm()
         while True:
             losses = [loss for report in reports for loss in report.losses]
@@ -133,7 +133,7 @@ class TurnJob:
             if done >= wanted:
                 break
             extra = replace(later, steps=wanted - done, is_extra=True)
-            reports.append(train_order(trainer, extra, vector, skips=False))
+            reports.append(carry_out_command(trainer, extra, vector, skips=False))
         if done > short:
             local.scale_progress(
                 algorithm.sent_share(done, local.progress_norm(), short_norm, rules)
@@ -141,7 +141,7 @@ class TurnJob:
         self.num_steps += done
         return reports
 
-    def _first_order(self) -> TrainCommand:
+    def _first_command(self) -> TrainCommand:
         """Order one step, as a vehicle does. Its loss is the one that later losses are held to."""
         machine = self._machine
         has_moments = machine.policy.awaits_merge and machine.shares_moments

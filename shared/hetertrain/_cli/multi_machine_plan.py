@@ -75,7 +75,7 @@ def _profile(arguments: argparse.Namespace) -> tuple[Profile, int]:
     from hetertrain._cli.progress import track
     from hetertrain.site.batches import count_examples
     from hetertrain.site.plan import check_request, micro_batches_for
-    from hetertrain.site.profile import profile_site
+    from hetertrain.site.profile import profile_node
 
     _, layers, loss, example = _call(arguments.function)
     layers, count = (
@@ -87,7 +87,7 @@ def _profile(arguments: argparse.Namespace) -> tuple[Profile, int]:
         check_request(len(layers), dist.get_world_size(), count, arguments.first)
         is_shown = dist.get_rank() == 0
         with track("profiling", 1.0) if is_shown else nullcontext(lambda _: None) as on_progress:
-            profile = profile_site(
+            profile = profile_node(
                 layers,
                 loss,
                 example,

@@ -68,7 +68,7 @@ _ACTIVITIES: dict[str, str] = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rehearsal:
+class DryRun:
     """What is rehearsed."""
 
     task: str
@@ -99,7 +99,7 @@ class Rehearsal:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rehearsed:
+class DryRunResult:
     """What a rehearsal has found."""
 
     task: str = ""
@@ -122,7 +122,7 @@ def show_stage(stage: str) -> None:
     sys.stderr.write(f"Dry run: {_ACTIVITIES.get(stage) or printable(stage)} …\n")
 
 
-def rehearse(plan: Rehearsal, on_stage: Callable[[str], object] = show_stage) -> Rehearsed:
+def run_dry(plan: DryRun, on_stage: Callable[[str], object] = show_stage) -> DryRunResult:
     """Run all stages in one process. An export that may fail only on this machine, for lack of a
     library or of time, gives a warning instead of an error.
     """
@@ -138,21 +138,21 @@ def rehearse(plan: Rehearsal, on_stage: Callable[[str], object] = show_stage) ->
     return _judge(plan, outcome)
 
 
-def rehearse_here(plan: Rehearsal, work: Callable[[stages.Stages], None]) -> Rehearsed:
+def run_dry_here(plan: DryRun, work: Callable[[stages.Stages], None]) -> DryRunResult:
     """Rehearse in this process, without a sandbox. ``work`` is ``run_stages`` of ``PROGRAM``."""
     return _judge(plan, stages.run_here(work, _question(plan) | {"path": []}, lambda _: None))
 
 
-def _judge(plan: Rehearsal, outcome: stages.Outcome) -> Rehearsed:
+def _judge(plan: DryRun, outcome: stages.Outcome) -> DryRunResult:
     failure = outcome.failure[:FAILURE_CHARACTERS_MAX]
     if plan.is_own_code and DRAFT_MARK in failure:  # The draft of a task needs its line breaks.
-        return Rehearsed(failure="\n".join(map(printable, failure.split("\n"))))
-    found, cause = Rehearsed(), printable(failure)
+        return DryRunResult(failure="\n".join(map(printable, failure.split("\n"))))
+    found, cause = DryRunResult(), printable(failure)
     if (answer := outcome.answer) is not None:
         metrics = None if answer["metrics"] is None else tuple(answer["metrics"])
         findings = tuple(Finding(**each) for each in answer["findings"])
         given = answer.get("shaping", ())
-        found = Rehearsed(
+        found = DryRunResult(
             task=answer["task"],
             findings=findings,
             metrics=metrics,
@@ -192,7 +192,7 @@ def _offset_text(heads: Mapping[str, int]) -> str:
     )
 
 
-def _left_out(plan: Rehearsal, cause: str) -> str:
+def _left_out(plan: DryRun, cause: str) -> str:
     """Advise on a failure that names an unpacked neighbour of the task's file; else return ""."""
     if plan.code is None or plan.source is None or not plan.source.is_file():
         return ""
@@ -213,7 +213,7 @@ def _left_out(plan: Rehearsal, cause: str) -> str:
 
 
 def fetch_hub_files(
-    plan: Rehearsal, on_stage: Callable[[str], object] = show_stage
+    plan: DryRun, on_stage: Callable[[str], object] = show_stage
 ) -> dict[str, Path]:
     """Run a task briefly without a sandbox, with this user's network, caches and credentials.
     Return the hub files that it has used, by their names in a package.
@@ -235,7 +235,7 @@ def fetch_hub_files(
     return dict(sorted(hub_files.recorded(log).items()))
 
 
-def _question(plan: Rehearsal) -> dict[str, Any]:
+def _question(plan: DryRun) -> dict[str, Any]:
     node = plan.node
     data = None if node is None else node.data_directory
     return {

@@ -54,7 +54,7 @@ PROBE_BYTES_MIN, PROBE_BYTES_MAX = 2**14, 2**24
 Tensors = tuple[torch.Tensor, ...]
 
 
-def plan_site(
+def plan_node(
     layers: Sequence[nn.Module],
     loss: Loss,
     example: Batch,
@@ -65,11 +65,11 @@ def plan_site(
     memory_bytes: float | None = None,
 ) -> Plan:
     """Profile the site, and return the plan for it. Arguments and errors are those of
-    ``profile_site`` and ``make_plan``.
+    ``profile_node`` and ``make_plan``.
     """
     count = micro_batches_for(batches.count_examples(*example), micro_batches)
     check_request(len(layers), dist.get_world_size(), count, first)
-    profile = profile_site(
+    profile = profile_node(
         layers, loss, example, device, micro_batches=count, memory_bytes=memory_bytes
     )
     # One rank plans: other versions of Python round sums differently, and might choose otherwise.
@@ -89,7 +89,7 @@ def plan_site(
 
 
 @ranks.watched()
-def profile_site(
+def profile_node(
     layers: Sequence[nn.Module],
     loss: Loss,
     example: Batch,

@@ -28,7 +28,7 @@ from hetertrain.site import batches, ranks
 from hetertrain.site.batches import Batch, Keep, Loss, Value
 from hetertrain.site.devices import CPU
 from hetertrain.site.plan import Plan, overlaps
-from hetertrain.site.profile import plan_site
+from hetertrain.site.profile import plan_node
 from hetertrain_core.base.errors import SettingsError, TrainError
 
 SCHEDULES_MAX = 3
@@ -91,7 +91,7 @@ def pipeline(
     if not (size := batches.count_examples(*example)):
         raise SettingsError("example is empty: give a batch of the usual size")
     if plan is None:
-        plan = plan_site(
+        plan = plan_node(
             layers,
             loss,
             example,

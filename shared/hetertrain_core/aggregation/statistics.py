@@ -37,8 +37,8 @@ UNMEASURED_GROWTH = 1 + 1 / 48
 
 
 @dataclass(frozen=True, slots=True)
-class CutTerms:
-    """What a cut's step depends on, beside its updates: the arguments of ``update.cut``."""
+class AggregationTerms:
+    """What a cut's step depends on, beside its updates: the arguments of ``update.aggregate``."""
 
     weights: WeightPolicy
     fleet_mass: Mass
@@ -156,7 +156,7 @@ class FleetStatistics:
         cap: int,
         attendance: Attendance | None,
         recipe: Recipe = RECIPE,
-    ) -> CutTerms:
+    ) -> AggregationTerms:
         """Return how to cut ``partial``, before it is learnt from; ``cap`` is as for ``mass``.
 
         Nodes that work without seeing each other's updates correct the same error. So the divisor
@@ -165,9 +165,11 @@ class FleetStatistics:
         """
         fleet = self.mass(cap)
         if attendance is not None and attendance.is_apart:
-            return CutTerms(weights, fleet, Apart(len(fleet.nodes.keys() | partial.mass.nodes)))
+            return AggregationTerms(
+                weights, fleet, Apart(len(fleet.nodes.keys() | partial.mass.nodes))
+            )
         if attendance is None or attendance.has_older:
-            return CutTerms(weights, fleet)
+            return AggregationTerms(weights, fleet)
         heard, own = Mass(fleet.nodes | partial.mass.nodes), partial.mass.total
         num_heard, known = len(heard.nodes), heard.total
         whole = known * max(1.0, attendance.num_active / num_heard)
@@ -177,7 +179,7 @@ class FleetStatistics:
         least = algorithm.divisor(own, concurrent, whole, weights.fleet_share)
         examples = cap / recipe.weighing.examples_cap_medians
         phase = Together(own / whole, least / whole, is_first_pass, attendance.steps, examples)
-        return CutTerms(replace(weights, fleet_share=least / known), heard, phase)
+        return AggregationTerms(replace(weights, fleet_share=least / known), heard, phase)
 
     def _missed(self, partial: Partial, fleet: Mass) -> float:
         """Return the mass of the other nodes that were merged since an update's base version, as

@@ -304,7 +304,7 @@ class Partial:
         return hasher.hexdigest()
 
 
-def cut(
+def aggregate(
     checkpoint: Checkpoint,
     partial: Partial,
     weights: WeightPolicy,

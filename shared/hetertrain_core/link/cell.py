@@ -97,9 +97,9 @@ class Cell:
         self.downlink.leave_out(exclusions, now)
         self.tick(now)
 
-    def on_decay(self, decayed_at: int, now: float) -> None:
+    def on_degradation(self, decayed_at: int, now: float) -> None:
         """Let resting nodes train again if the job's release has decayed; see ``Turns``."""
-        self.downlink.turns.on_decay(decayed_at, now)
+        self.downlink.turns.on_degradation(decayed_at, now)
         self.wakes_at = min(self.wakes_at, self.downlink.turns.wake_at)
 
     def on_result(self, gain: float, now: float) -> None:

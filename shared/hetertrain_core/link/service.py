@@ -401,7 +401,7 @@ def resident_mib() -> int:
     return round(pages * os.sysconf("SC_PAGE_SIZE") / (1 << 20))
 
 
-def node_claim(uplink: Uplink) -> SingleInstance:
+def instance_guard(uplink: Uplink) -> SingleInstance:
     """Let a node be refused where one with its name is at work."""
 
     def is_online(frame: bytes) -> bool:

@@ -63,7 +63,7 @@ class Attendance:
 
 
 @dataclass(frozen=True, slots=True)
-class CutRecord:
+class AggregationRecord:
     """The journal's mark that all accepted before it became ``version``."""
 
     version: int
@@ -111,4 +111,4 @@ class SkipRecord:
     version: int
 
 
-Record = Content | CutRecord | ConfigRecord | SkipRecord
+Record = Content | AggregationRecord | ConfigRecord | SkipRecord

@@ -326,7 +326,7 @@ def test_the_old_state_decides_who_has_access_and_what_is_rolled_back(site, sour
             enrolment.expel(change, "sold", "decommissioned")
             forget(change, "sold")
             for name in ("fleet-2", "fleet-3"):
-                releases.take_back(change, change.find(Release, name), "it brakes late")
+                releases.roll_back(change, change.find(Release, name), "it brakes late")
             same = {"role": None, "is_active": None, "password_hash": None}
             for name, other in (
                 ("releaser", {"is_active": False}),

@@ -14,7 +14,7 @@ from sqlalchemy.exc import DBAPIError
 
 from hetertrain._join.agent_process import LOG_BYTES_MAX, AgentProcess
 from hetertrain_cloud.control.db import audit
-from hetertrain_cloud.control.db.tables import AuditEntry, Claim, Session, Table, Token
+from hetertrain_cloud.control.db.tables import AuditEntry, EnrolmentToken, Session, Table, Token
 from hetertrain_cloud.control.jobs import jobs, models
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.upkeep import retention
@@ -25,7 +25,7 @@ from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.storage.store import FILE, Store
 from hetertrain_core.transport import mqtt
-from hetertrain_edge.relay.cell_orders import CellOrders
+from hetertrain_edge.relay.cell_assignments import CellAssignments
 from hetertrain_vehicle.releases.assignment import JOBS_KEPT
 from tests.support.builders import SilentLink, write_now
 from tests.support.cloud.jobs.job_driver import make_versions, start
@@ -64,16 +64,16 @@ def test_expired_credentials_stay_until_a_setting_bounds_them(any_bench):
     bench, client = any_bench, any_bench.client()
     bench.enrol(client, "car-1")
     bench.claim(client)
-    before = counts(bench, Token, Claim, AuditEntry)
+    before = counts(bench, Token, EnrolmentToken, AuditEntry)
     bench.clock.move(days=1000)
 
     sweep(bench)
     sweep(bench, credential_retention_days=1000, audit_retention_days=1000)
-    assert counts(bench, Token, Claim, AuditEntry, Session) == [*before, 0]
+    assert counts(bench, Token, EnrolmentToken, AuditEntry, Session) == [*before, 0]
 
     bench.claim(bench.client())
     sweep(bench, credential_retention_days=30)
-    assert counts(bench, Token, Claim) == [1, 2], "the valid ones, and the claim of car-1"
+    assert counts(bench, Token, EnrolmentToken) == [1, 2], "the valid ones, and the claim of car-1"
 
 
 def test_a_pruned_audit_trail_verifies_stays_guarded_and_keeps_evidence(any_bench):
@@ -191,8 +191,8 @@ def test_a_store_that_is_damaged_again_and_again_keeps_its_first_and_newest_copi
 
 
 def test_a_gateway_at_its_bound_still_keeps_the_newest_orders(tmp_path, monkeypatch):
-    monkeypatch.setattr("hetertrain_edge.relay.cell_orders.CELL_NODES_MAX", 2)
-    orders, frames = CellOrders(tmp_path, SilentLink(), silent_logger(), write_now), {}
+    monkeypatch.setattr("hetertrain_edge.relay.cell_assignments.CELL_NODES_MAX", 2)
+    orders, frames = CellAssignments(tmp_path, SilentLink(), silent_logger(), write_now), {}
     for number, node in enumerate("abac"):
         frames[node] = pack(replace(order(number), node=node))
         orders.handle_north(mqtt.Received("inbox", frames[node]), 0.0)

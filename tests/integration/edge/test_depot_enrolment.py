@@ -13,7 +13,7 @@ from cryptography import x509
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.identity.security import read_certificate, read_key, utc_now
 from hetertrain_edge.shard.check_ins import CheckIns, Instructed
-from hetertrain_edge.shard.settings import CellSettings
+from hetertrain_edge.shard.settings import ShardSettings
 from tests.support.cloud.control import JOB, Bench
 
 NAME, HOST = "depot-1", "depot-1.example.org"
@@ -26,7 +26,7 @@ class Machine:
         directory.mkdir()
         self.bench, self.token_file = bench, directory / "token"
         self.token_file.write_text(token)
-        self.settings = CellSettings(
+        self.settings = ShardSettings(
             node=NAME,
             depot=True,
             control_url="https://testserver",

@@ -22,7 +22,7 @@ from hetertrain_core.protocol.link_events import Outgoing
 from hetertrain_core.protocol.messages import JobOrder, NodeState
 from hetertrain_core.transport import mqtt
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
-from hetertrain_edge.service import EdgeService, EdgeSettings
+from hetertrain_edge.service import GatewayService, GatewaySettings
 from tests.support.processes.commands import Forked
 from tests.support.processes.production import IMPROVING, improving_environment
 from tests.support.waiting import WAIT_SECONDS, wait_until
@@ -206,11 +206,11 @@ def test_settings_that_do_not_go_together_are_refused_with_what_to_do(
 ) -> None:
     plain = {"node": "edge-1", "job": "fleet", "state_directory": tmp_path} | given
     with pytest.raises(SettingsError, match=re.escape(said)):
-        EdgeService(EdgeSettings(**plain))
+        GatewayService(GatewaySettings(**plain))
 
 
 def test_an_agent_with_its_own_credential_is_given_its_cell_and_no_name(tmp_path: Path) -> None:
-    settings = EdgeSettings(
+    settings = GatewaySettings(
         node="edge-1", job="fleet", tls_ca_file="ca", own_work_config=tmp_path / "own.toml"
     )
     settings.check()

@@ -97,7 +97,7 @@ def test_versions_go_on_when_a_vehicle_and_a_gateway_are_killed(watched: Watched
     at = watched.version()
     wait_until(lambda: watched.version() >= at + 5, "versions after the kills")
     edge = next(e for e in watched.fleet.plan.edges() if e.node == "edge-2")
-    watched.fleet.start_edge(edge)
+    watched.fleet.start_gateway(edge)
     cell = {v.node for v in watched.fleet.plan.vehicles() if v.cell == "edge-2"}
     at = watched.version()
 

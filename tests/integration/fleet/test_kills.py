@@ -73,7 +73,7 @@ class Job:
         elif part == "cloud":
             self.fleet.start_aggregator()
         elif part.startswith("edge"):
-            self.fleet.start_edge(self.plan.edges()[0])
+            self.fleet.start_gateway(self.plan.edges()[0])
         else:
             self.fleet.start_vehicle(next(v for v in self.plan.vehicles() if v.node == part))
 

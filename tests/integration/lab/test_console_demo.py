@@ -52,7 +52,7 @@ def test_the_demo_has_equal_fleets_a_depot_and_three_real_releases(
         assert [job.vehicles_online for job in jobs] == [2, 2]
         assert [part.vehicles for part in jobs[0].split] == [2, 2]
         assert all(job.version for job in jobs)
-        (depot,) = api.send(routes.list_cells()).items
+        (depot,) = api.send(routes.list_shards()).items
         assert (depot.is_depot, depot.state, demo.left_out) == (True, "serving", "")
         assert list(api.send(routes.show_fleet()).labels) == ["region"]
 
@@ -66,7 +66,7 @@ def test_without_mosquitto_the_demo_runs_and_says_that_it_has_no_depot(
     def look(demo: ConsoleDemo) -> None:
         with logged_in(demo) as api:
             wait_until(lambda: api.send(routes.show_fleet()).online == 2, "both vehicles")
-            assert not api.send(routes.list_cells()).items
+            assert not api.send(routes.list_shards()).items
 
     settings = DemoSettings(num_vehicles=2, num_edges=0, seconds=0, directory=tmp_path)
     run_console_demo(settings, look)

@@ -13,7 +13,7 @@ import pytest
 
 from hetertrain import _cli
 from hetertrain._cli.broker_check.broker_properties import PROPERTIES
-from hetertrain._cli.broker_check.stepwise_client import TrialClient
+from hetertrain._cli.broker_check.stepwise_client import StepwiseClient
 from hetertrain_core.base.errors import SettingsError, TransportError
 from hetertrain_core.transport import mqtt
 from tests.support.paths import ROOT
@@ -72,7 +72,7 @@ def test_an_open_mosquitto_has_what_is_needed_and_keeps_nothing(
     assert lacking == {"tls", "no_anonymous", "access_rules"}
     assert with_outcome(report, "untested") == {"publish_refusal", "subscribe_refusal"}
     endpoint = mqtt.Endpoint(host="127.0.0.1", port=port, client_id="later")
-    with TrialClient(endpoint, ("#",), lambda: WAIT_SECONDS) as later:
+    with StepwiseClient(endpoint, ("#",), lambda: WAIT_SECONDS) as later:
         later.send("last", b"last")
         assert later.hear(b"last")
         assert len(later.received) == 1

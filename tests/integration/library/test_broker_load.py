@@ -21,8 +21,8 @@ from hetertrain._cli.broker_check.broker_properties import (
     Result,
 )
 from hetertrain._cli.broker_check.burst import Load
-from hetertrain._cli.broker_check.load_check import LoadCheck, Trial
-from hetertrain._cli.broker_check.stepwise_client import TrialClient
+from hetertrain._cli.broker_check.load_check import BurstTest, LoadCheck
+from hetertrain._cli.broker_check.stepwise_client import StepwiseClient
 from hetertrain_cloud.control.broker.access import WATCHED
 from hetertrain_cloud.control.broker.acl import cloud_acl
 from hetertrain_core.base.errors import TransportError
@@ -38,7 +38,7 @@ pytestmark = pytest.mark.broker
 Start = Callable[..., LimitingProxy]
 Capture = pytest.CaptureFixture[str]
 LOAD = Load(count=60, message_bytes=1000, seconds=0.5)
-TRIAL = Trial(LOAD, LOAD.rate)
+TRIAL = BurstTest(LOAD, LOAD.rate)
 FLEET = ("--vehicles", "10", "--model-mb", "0.1", "--burst-seconds", "2")
 UNLIMITED = Limit()
 ATTEMPTS = 5
@@ -60,10 +60,10 @@ def start(tmp_path: Path) -> Iterator[Start]:
         yield start
 
 
-def run(proxy: LimitingProxy, trial: Trial = TRIAL, attempts: int = ATTEMPTS) -> Result:
-    def client(*hears: str) -> TrialClient:
+def run(proxy: LimitingProxy, trial: BurstTest = TRIAL, attempts: int = ATTEMPTS) -> Result:
+    def client(*hears: str) -> StepwiseClient:
         endpoint = mqtt.Endpoint(host="127.0.0.1", port=proxy.port, client_id=secrets.token_hex(8))
-        return TrialClient(endpoint, hears, lambda: WAIT_SECONDS)
+        return StepwiseClient(endpoint, hears, lambda: WAIT_SECONDS)
 
     for _ in range(attempts):
         result = LoadCheck(client, "car", time.monotonic() + WAIT_SECONDS).run(trial)

@@ -26,8 +26,8 @@ from hetertrain._cli.doctor.run import EXIT_CODES, Finding, Status, examine, exi
 from hetertrain_core.base import config
 from hetertrain_core.identity.security import load_or_make_key
 from hetertrain_core.transport import mqtt
-from hetertrain_edge.checks import edge_checks
-from hetertrain_edge.service import EdgeSettings
+from hetertrain_edge.checks import gateway_checks
+from hetertrain_edge.service import GatewaySettings
 from hetertrain_vehicle.commands.checks import vehicle_checks
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.processes.production import TASK, Production
@@ -40,7 +40,7 @@ from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = pytest.mark.broker
 
-Settings = VehicleSettings | EdgeSettings
+Settings = VehicleSettings | GatewaySettings
 Changes = dict[str, object]
 NOW = datetime.datetime.now(datetime.UTC)
 
@@ -79,7 +79,7 @@ def enrolled(fleet: Production, node: str = "car-1") -> VehicleSettings:
 def diagnose(settings: Settings, **changes: object) -> dict[str, Finding]:
     """Examine a node, without the checks that take seconds to import code."""
     settings = settings.model_copy(update=changes)
-    make = vehicle_checks if isinstance(settings, VehicleSettings) else edge_checks
+    make = vehicle_checks if isinstance(settings, VehicleSettings) else gateway_checks
     slow = ("task", "sandbox", "gpu")
     return examine([check for check in make(settings) if check.layers[0] not in slow])
 
@@ -175,7 +175,7 @@ class Past(http.server.BaseHTTPRequestHandler):
 def test_a_healthy_vehicle_and_gateway_are_well_in_every_layer(fleet: Production) -> None:
     vehicle = diagnose(enrolled(fleet))
     file = fleet.directory / "edge-1" / "hetertrain.toml"
-    edge = diagnose(config.load(EdgeSettings, {}, file).settings)
+    edge = diagnose(config.load(GatewaySettings, {}, file).settings)
     for findings in (vehicle, edge):
         # Where nothing is not used, nothing is skipped.
         assert [n for n, f in findings.items() if f.status is not Status.OK] == ["websocket"]

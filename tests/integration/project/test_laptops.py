@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from hetertrain._sandbox.dry_run import Rehearsal, rehearse
+from hetertrain._sandbox.dry_run import DryRun, run_dry
 from hetertrain._sandbox.task_process import try_task
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.base.systems import MACOS, WINDOWS
@@ -54,9 +54,7 @@ def test_a_package_from_elsewhere_is_not_imported_on_macos(monkeypatch, tmp_path
     (tmp_path / "task.py").write_text(f"open({str(mark)!r}, 'w').close()")
     with pytest.raises(TaskError, match="needs Linux"):
         try_task(tmp_path, scratch, "task:", {})
-    assert (
-        "needs Linux" in rehearse(Rehearsal(task="task:", code=tmp_path, scratch=scratch)).failure
-    )
+    assert "needs Linux" in run_dry(DryRun(task="task:", code=tmp_path, scratch=scratch)).failure
     assert not mark.exists()
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain._cli.broker_check.stepwise_client import TrialClient
+from hetertrain._cli.broker_check.stepwise_client import StepwiseClient
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.messages import Assignment
@@ -32,7 +32,7 @@ def test_no_order_deletes_a_vehicles_privacy_ledger_or_data(
 
     def send(wanted: Assignment) -> None:
         endpoint = Endpoint(host=broker.host, port=broker.port, client_id="cloud")
-        with TrialClient(endpoint, (), lambda: WAIT_SECONDS) as cloud:
+        with StepwiseClient(endpoint, (), lambda: WAIT_SECONDS) as cloud:
             cloud.send(topics.jobs("car-1"), pack(wanted), retain=True)
 
     def has_answered(num_orders: int) -> bool:

@@ -204,7 +204,7 @@ def test_a_trainer_keeps_to_its_share_of_the_processor_and_stops_at_once(tmp_pat
         ready = pipe.receive()
         assert isinstance(ready, TrainerReady)
         pipe.accept(ready)
-        pipe.order(TrainCommand(steps=STEPS_WITHOUT_END, is_fresh=False), array(ready.size))
+        pipe.command(TrainCommand(steps=STEPS_WITHOUT_END, is_fresh=False), array(ready.size))
         time.sleep(TRAIN_SECONDS)
         pipe.interrupt()
         report = pipe.receive()

@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 
+from hetertrain_edge.relay.cell_assignments import CellAssignments
 from hetertrain_edge.relay.cell_needs import Prefetching
-from hetertrain_edge.relay.cell_orders import CellOrders
 from hetertrain_edge.relay.shard_presence import Presence
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.stories import fuzz
@@ -14,9 +14,9 @@ from hetertrain_lab.sim.stories.depots.fleet import simulate_depots
 pytestmark = pytest.mark.slow
 # The method, what it returns instead of its work, the invariant that breaks, and a seed for it.
 BUGS = [
-    (CellOrders, "is_saved", True, "keeps the orders that it has confirmed", 160),
-    (CellOrders, "handle_south", False, "newest assignment", 0),
-    (CellOrders, "forget", None, "forgets a revoked vehicle", 0),
+    (CellAssignments, "is_saved", True, "keeps the orders that it has confirmed", 160),
+    (CellAssignments, "handle_south", False, "newest assignment", 0),
+    (CellAssignments, "forget", None, "forgets a revoked vehicle", 0),
     (Presence, "handle_north", False, "is locked out", 0),
     (Prefetching, "handle_north", False, "depot", 0),
 ]

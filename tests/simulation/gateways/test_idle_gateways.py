@@ -132,7 +132,7 @@ def test_a_resting_car_does_not_make_its_gateway_follow(make):
     run(fleet, 90)
     before = held(gateway)
     assert trip(fleet, fleet.vehicles[1], 30)[0] == TURN
-    assert car.driver.participation.is_standby
+    assert car.driver.participation.is_idle
     assert held(gateway) == before < newest(fleet)
 
 

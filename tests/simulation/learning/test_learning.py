@@ -81,7 +81,7 @@ class Vehicle:
         if ready.publish is not None:
             self.fleet.send(ready.publish)
         if ready.train is not None:
-            self.trainer.order(ready.train, self.worker.local.vector)
+            self.trainer.command(ready.train, self.worker.local.vector)
 
 
 class Fleet:

@@ -116,11 +116,11 @@ def test_an_idle_car_gets_the_moments_with_its_next_invitation(make, orders):
     car = fleet.vehicles[2]
     car.start()
     run(fleet, 30)
-    assert car.driver.participation.is_standby
+    assert car.driver.participation.is_idle
     newer = replace(published(fleet), version=99, summary=b"newer")
     fleet.cloud.driver.cell.downlink.moments.offer(newer)
     orders.clear()
-    fleet.cloud.act(lambda: fleet.cloud.driver.cell.on_decay(7, fleet.clock.now))
+    fleet.cloud.act(lambda: fleet.cloud.driver.cell.on_degradation(7, fleet.clock.now))
     run(fleet, 30)
     assert orders[car.name][0].moments == b"newer"
 

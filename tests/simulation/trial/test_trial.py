@@ -114,7 +114,7 @@ def run(table: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(References, "measure", lambda it, *_: it.pooled() | it.alone(it.nodes))
     monkeypatch.setattr(trial, "listen_for_interrupts", threading.Event)
     monkeypatch.setattr(trial, "write_report", lambda _, directory: directory)
-    monkeypatch.setattr(trial, "rehearsal_findings", lambda *_, **__: [])
+    monkeypatch.setattr(trial, "dry_run_findings", lambda *_, **__: [])
 
     def run(task="Level", vehicles=3, steps=30, days=None, schedule=(), **parameters):
         if not schedule:

@@ -105,7 +105,7 @@ def run(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(References, "measure", lambda it, *_: it.pooled() | it.alone(it.nodes))
     monkeypatch.setattr(trial, "listen_for_interrupts", threading.Event)
     monkeypatch.setattr(trial, "write_report", lambda _, directory: directory)
-    monkeypatch.setattr(trial, "rehearsal_findings", lambda *_, **__: [])
+    monkeypatch.setattr(trial, "dry_run_findings", lambda *_, **__: [])
 
     monkeypatch.setattr(turns, "STEPS_MIN", 1000)
 
@@ -204,7 +204,7 @@ def test_a_gap_is_clear_beyond_noise_and_at_any_scale(headline, values, pooled, 
 def test_the_lag_behind_a_lossless_fleet_is_counted_in_updates():
     result = SimpleNamespace(seconds=10, updates=80)
     run = SimpleNamespace(scale=Scale(ERROR, [(0, 9), (10, 3)]), result=result, vehicles="ab")
-    assert explanation._lag_updates(run, Scale(ERROR, [(0, 9), (5, 3), (10, 1)])) == 20
+    assert explanation._stale_updates(run, Scale(ERROR, [(0, 9), (5, 3), (10, 1)])) == 20
 
 
 def test_the_seed_deals_the_hardware_unless_it_is_equal(run, runs):

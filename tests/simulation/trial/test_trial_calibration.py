@@ -61,7 +61,7 @@ class Biased(Sorted):
 def run(tmp_path, monkeypatch):
     monkeypatch.setattr(trial, "forecast", no_forecast)
     monkeypatch.setattr(trial, "write_report", lambda _, directory: directory)
-    monkeypatch.setattr(trial, "rehearsal_findings", lambda *_, **__: [])
+    monkeypatch.setattr(trial, "dry_run_findings", lambda *_, **__: [])
     monkeypatch.setattr(trial, "_baselines", lambda *_, **__: {})
     options = {"vehicles": 4, "steps": 200, "step_seconds": 0.1, "output": tmp_path}
     return lambda task: hetertrain.try_task(task, **options)

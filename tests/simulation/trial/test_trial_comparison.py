@@ -75,7 +75,7 @@ def run(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(References, "measure", lambda *_: {})
     monkeypatch.setattr(trial, "listen_for_interrupts", threading.Event)
     monkeypatch.setattr(trial, "write_report", lambda _, directory: directory)
-    monkeypatch.setattr(trial, "rehearsal_findings", lambda *_, **__: [])
+    monkeypatch.setattr(trial, "dry_run_findings", lambda *_, **__: [])
     monkeypatch.setattr(trial, "forecast", no_forecast)
 
     def run(flags):

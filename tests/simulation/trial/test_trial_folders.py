@@ -98,7 +98,7 @@ def run(task, fleet, tmp_path, monkeypatch):
 
     def run(*, rehearses=False, **given):
         if not rehearses:
-            monkeypatch.setattr(trial, "rehearsal_findings", lambda *_, **__: [])
+            monkeypatch.setattr(trial, "dry_run_findings", lambda *_, **__: [])
             monkeypatch.setenv("SEEN_LOG", str(tmp_path / "seen"))
         given = {"steps": 30, "data": fleet, "directory": tmp_path / "out"} | given
         if "privacy" not in given:

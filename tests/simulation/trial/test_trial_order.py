@@ -59,7 +59,7 @@ class Overshoot(Task):
 def _quickly(monkeypatch):
     monkeypatch.setattr(References, "measure", lambda it, *_: it.pooled() | it.alone(it.nodes))
     monkeypatch.setattr(trial, "write_report", lambda _, directory: directory)
-    monkeypatch.setattr(trial, "rehearsal_findings", lambda *_, **__: [])
+    monkeypatch.setattr(trial, "dry_run_findings", lambda *_, **__: [])
 
 
 @pytest.fixture

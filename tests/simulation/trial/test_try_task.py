@@ -23,7 +23,7 @@ from hetertrain._sandbox.built_model import Built, start_warm
 from hetertrain_core.base.errors import SettingsError, TaskError
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.trial import run as trial
-from hetertrain_lab.trial.checks.dry_run import rehearsal_findings
+from hetertrain_lab.trial.checks.dry_run import dry_run_findings
 from tests.support.simulation.trials import no_forecast
 
 ROWS = pd.DataFrame({"car": ["a", "<i>b"] * 12, "x": np.linspace(-1, 1, 24)})
@@ -89,7 +89,7 @@ def _quickly(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(trial, "forecast", no_forecast)
     monkeypatch.setattr(trial, "write_report", lambda _, directory: directory)
-    monkeypatch.setattr(trial, "rehearsal_findings", lambda *_, **__: [])
+    monkeypatch.setattr(trial, "dry_run_findings", lambda *_, **__: [])
 
 
 def run(task=Double, data=ROWS, **given):
@@ -151,7 +151,7 @@ def test_a_local_class_is_rehearsed_and_leaves_nothing_changed(monkeypatch, tmp_
         def inputs(self):
             raise ValueError("<i>no inputs")
 
-    monkeypatch.setattr(trial, "rehearsal_findings", rehearsal_findings)
+    monkeypatch.setattr(trial, "dry_run_findings", dry_run_findings)
     with torch.no_grad():
         before, num_frozen = state(), gc.get_freeze_count()
         result = run(Noisy, skip_export=False, accept=["export_failed"])

@@ -20,7 +20,7 @@ from hetertrain_cloud.control.access import users
 from hetertrain_cloud.control.access.pki.authority import write_server
 from hetertrain_cloud.control.access.sso import accounts
 from hetertrain_cloud.control.api.description import EXAMPLES_FILE
-from hetertrain_cloud.control.db.query_tables import Question
+from hetertrain_cloud.control.db.query_tables import QueryRow
 from hetertrain_cloud.control.db.tables import Release, User
 from hetertrain_cloud.control.nodes.node_logs import NodeLogs
 from hetertrain_cloud.control.operations import jobs
@@ -141,13 +141,13 @@ def _users(tour, bench):
 def _nodes(tour, bench):
     for read in (tour.show_authority, tour.show_revocations, tour.show_broker, tour.show_time):
         read()
-    made = tour.create_claim(body={"role": "vehicle", "labels": NORTH, "uses": 10})
+    made = tour.create_enrolment_token(body={"role": "vehicle", "labels": NORTH, "uses": 10})
     for name in ("car-0", "car-1"):
         tour.enrol(body={"claim": made["secret"], "request": bench.request(name)})
     tour.renew(body={"request": bench.request("car-0")})
-    tour.list_claims(is_usable=True)
-    tour.show_claim(made["claim"]["id"])
-    tour.revoke_claim(made["claim"]["id"])
+    tour.list_enrolment_tokens(is_usable=True)
+    tour.show_enrolment_token(made["claim"]["id"])
+    tour.revoke_enrolment_token(made["claim"]["id"])
     bench.enrol(tour.client, "car-2", needs_approval=True, labels=NORTH)
     tour.approve_node("car-2")
     bench.enrol(tour.client, "gateway-1", role="edge")
@@ -198,7 +198,7 @@ def _jobs(tour, bench):
         read("fleet")
     for call in (tour.show_version, tour.list_groups, tour.show_spread, tour.list_results):
         call("fleet", 7)
-    for call in (tour.ready_model, tour.download_model, tour.promote_version):
+    for call in (tour.ready_model, tour.download_model, tour.keep_version):
         call("fleet", 7)
     tour.download_initial_model("job:fleet@7")
     for read in (tour.explain_node, tour.list_node_recordings, tour.show_node_contribution):
@@ -248,7 +248,12 @@ def _releases(tour, bench):
     with bench.plane.database.begin() as transaction:
         release = transaction.get_one(Release, "fleet-1")
         release.state, release.origin = "complete", release.origin.changed(package=tour.package)
-    for read in (tour.list_vehicles, tour.list_field_errors, tour.show_proof, tour.download_code):
+    for read in (
+        tour.list_vehicles,
+        tour.list_production_errors,
+        tour.show_proof,
+        tour.download_code,
+    ):
         read("fleet-1")
     tour.list_releases(job="fleet")
     tour.list_models_in_use()
@@ -257,7 +262,7 @@ def _releases(tour, bench):
     _export(bench)
     tour.sign_release("fleet-2", body=signature(tour.client, "fleet-2", is_shadow=True))
     tour.promote_release("fleet-2", body=signature(tour.client, "fleet-2"))
-    tour.take_back_release("fleet-2", body={"reason": "drivers report late warnings"})
+    tour.roll_back_release("fleet-2", body={"reason": "drivers report late warnings"})
     tour.announce_publishers(body={"publishers": base64.b64encode(LIST).decode()})
 
 
@@ -266,19 +271,19 @@ def _queries(tour, bench):
     enrol(bench, tour.client, [f"van-{number}" for number in range(24)])
     asked = {"name": "distances", "file": "trips.csv", "epsilon": 50, "rows_cap": 4, "bins": 4}
     asked |= {"columns": [{"name": "metres", "low": 0, "high": 2000}]}
-    tour.preview_question(body=asked)
-    tour.create_question(body=asked)
-    tour.show_question("distances")
-    tour.list_questions()
-    tour.cancel_question("distances")
+    tour.preview_query(body=asked)
+    tour.create_query(body=asked)
+    tour.show_query("distances")
+    tour.list_queries()
+    tour.cancel_query("distances")
     with bench.plane.database.begin() as transaction:
-        transaction.get_one(Question, "distances").has_key = False
-    tour.delete_question("distances")
-    tour.create_question(body=asked)
+        transaction.get_one(QueryRow, "distances").has_key = False
+    tour.delete_query("distances")
+    tour.create_query(body=asked)
     with bench.plane.database.begin() as transaction:
-        question = transaction.get_one(Question, "distances")
+        question = transaction.get_one(QueryRow, "distances")
         question.state, question.answered = "open", 24
-    tour.close_question("distances")
+    tour.close_query("distances")
     privacy = {"vehicles": 5, "reports": 3, "versions": 3, "batch_min": 2, "clip": 1.0}
     privacy |= {"epsilon": 100, "evaluation_share": 0.5}
     options = {
@@ -314,10 +319,10 @@ def _shards(tour, bench):
     centre = Centre(bench)
     centre.enrol("shard-1")
     tour.note("check_in", centre.check_in("shard-1"), {})
-    tour.list_cells()
-    for call in (tour.show_cell, tour.drain_cell, tour.resume_cell):
+    tour.list_shards()
+    for call in (tour.show_shard, tour.drain_shard, tour.resume_shard):
         call("shard-1")
-    tour.remove_cell("shard-1", force=True)
+    tour.remove_shard("shard-1", force=True)
 
 
 def _departures(tour, bench):

@@ -16,7 +16,7 @@ from hetertrain_core.protocol.exchanges.queries import Question, Reply
 from hetertrain_core.protocol.frames import pack, unpack, unpack_as
 from hetertrain_core.storage.ledger import LedgerFolder
 from hetertrain_core.transport import mqtt
-from hetertrain_edge.relay.cell_queries import CellQuestions
+from hetertrain_edge.relay.cell_queries import CellQueries
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.cloud.control import say
 from tests.support.cloud.queries import light_agent, vehicle
@@ -55,7 +55,7 @@ class Fleet:
             "control", None, key, bench.clock.now(), OWN_LIFETIME
         )
         (bench.directory / "control.crt").write_text(issued.pem)
-        self.gateway = CellQuestions("edge-1", "fleet", Pipe(self.up), Pipe(self.deliver))
+        self.gateway = CellQueries("edge-1", "fleet", Pipe(self.up), Pipe(self.deliver))
         self.restart()
 
     def _enrol(self, node, region):

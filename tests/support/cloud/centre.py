@@ -7,7 +7,7 @@ from typing import Any
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from hetertrain_cloud.control.upkeep.shard_list import CellWatch
+from hetertrain_cloud.control.upkeep.shard_list import ShardWatch
 from hetertrain_core.identity.check_in import SIGNED_PREFIX, CheckIn
 from hetertrain_core.identity.security import load_or_make_key
 from tests.support.cloud.control import JOB, Bench
@@ -19,7 +19,7 @@ class Centre:
     """A control plane, its operator, and a claim for cells."""
 
     def __init__(self, bench: Bench, *hosts: str) -> None:
-        self.bench, self.admin, self.watch = bench, bench.client(), CellWatch(bench.plane)
+        self.bench, self.admin, self.watch = bench, bench.client(), ShardWatch(bench.plane)
         wanted = list(hosts or ["{node}.cells"])
         self.claim = bench.claim(self.admin, role="edge", uses=9, cell_hosts=wanted)
 

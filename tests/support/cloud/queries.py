@@ -13,7 +13,7 @@ from hetertrain_core.protocol.exchanges.queries import ReplyTaken
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.link_events import Outgoing
 from hetertrain_vehicle.queries import answering, consent, reading
-from hetertrain_vehicle.queries.queries import Answered, Questions, Work
+from hetertrain_vehicle.queries.queries import Answered, Queries, Work
 from hetertrain_vehicle.settings import VehicleSettings
 
 METRES = Column(name="metres", low=0, high=2000)
@@ -42,7 +42,7 @@ def light_agent(settings: VehicleSettings) -> Callable[[bytes], tuple[Outgoing, 
     """Return the agent's answering code without its processes: it takes a frame."""
     started: list[Work] = []
     keys = settings.signer(), settings.verifier()
-    questions = Questions(settings, started.append, keys, silent_logger())
+    questions = Queries(settings, started.append, keys, silent_logger())
 
     def take(frame: bytes) -> tuple[Outgoing, ...]:
         sent = questions.take(frame, may_send=True) or ()

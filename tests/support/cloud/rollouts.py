@@ -64,9 +64,9 @@ class Cloud:
         for car in cars:
             say(self.bench, f"car-{car}", releases=states, is_online=is_online)
 
-    def take_back(self, number) -> None:
+    def roll_back(self, number) -> None:
         with self.bench.plane.change("test") as change:
-            releases.take_back(change, change.find(Release, f"slope-{number}"), "by hand")
+            releases.roll_back(change, change.find(Release, f"slope-{number}"), "by hand")
 
     def frames(self, car=0, region="north") -> tuple[bytes, ...]:
         self.rollouts.advance()

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.query_tables import Question
+from hetertrain_cloud.control.db.query_tables import QueryRow
 from hetertrain_cloud.decisions.private_estimates import estimate
 from hetertrain_core.identity.security import utc_now
 from hetertrain_core.privacy.plan import Scope, make_terms
@@ -27,7 +27,7 @@ def store_result(database_file: Path, name: str, text: str) -> None:
     vectors = [answer_vector(definition, [rng.gamma(2, 200, 300).tolist(), []]) for _ in range(20)]
     total = 50 * np.sum(vectors, axis=0) + rng.normal(0, terms.noise_deviation, definition.size)
     columns = estimate(definition, total.tolist(), 1000, terms.noise_deviation)
-    question = Question(
+    question = QueryRow(
         name=name,
         instance="",
         asked=definition.model_dump(mode="json"),

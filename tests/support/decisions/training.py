@@ -90,7 +90,7 @@ class Job:
                 updates.insert(self.liar.randrange(100), replace(lie, seq=100 * seq + each))
             for update in updates:
                 self.handle(update)
-            self.now += self.machine.seconds_to_cut(self.now) or 0
+            self.now += self.machine.seconds_to_aggregation(self.now) or 0
             self.handle(Tick())
 
 

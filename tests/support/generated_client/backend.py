@@ -11,14 +11,14 @@ import time
 from pathlib import Path
 
 from client import AuthenticatedClient, models
-from client.api.enrolment import create_claim
+from client.api.enrolment import create_enrolment_token
 from client.api.jobs import change_job, create_job, show_job, start_job, upload_file
 from client.api.releases import (
     create_release,
     list_vehicles,
+    roll_back_release,
     show_release,
     sign_release,
-    take_back_release,
 )
 from client.api.system import list_alerts
 from client.types import File
@@ -58,7 +58,7 @@ def elsewhere(command):
 refused = list_alerts.sync(client=API)
 assert (refused.code, refused.lacking_in) == ("right_missing", "token"), refused
 
-made = call(create_claim, body=models.NewClaim(role=models.NewClaimRole.VEHICLE)).parsed
+made = call(create_enrolment_token, body=models.NewClaim(role=models.NewClaimRole.VEHICLE)).parsed
 Path("enrolment-token").write_text(made.secret)
 elsewhere(
     f"vehicle enroll --url {URL} --token-file enrolment-token --node car-2 --directory car-2 "
@@ -92,5 +92,5 @@ signature = models.NewSignature.from_dict(json.loads(Path("signature.json").read
 call(sign_release, name, body=signature)
 wait_for(list_vehicles, name, lambda page: "in_use" in [each.state for each in page.items])
 
-call(take_back_release, name, body=models.WhyBack(reason="a drill"))
+call(roll_back_release, name, body=models.WhyBack(reason="a drill"))
 wait_for(list_vehicles, name, lambda page: "taken_back" in [each.state for each in page.items])

@@ -8,7 +8,7 @@ from hetertrain_core.protocol.frames import pack
 from hetertrain_core.releases.files.downloads import Downloads
 from hetertrain_vehicle.queries import answering
 from hetertrain_vehicle.queries.evaluations import Evaluations, Run
-from hetertrain_vehicle.queries.queries import Answered, Questions
+from hetertrain_vehicle.queries.queries import Answered, Queries
 
 
 class Evaluator:
@@ -20,7 +20,7 @@ class Evaluator:
         self.evaluations = Evaluations(settings, self.downloads)
         self.started, self.fetched, self.now, self.may_train = [], [], 0.0, True
         keys = settings.signer(), settings.verifier()
-        self.questions = Questions(
+        self.questions = Queries(
             settings, self.started.append, keys, silent_logger(), self.evaluations
         )
 

@@ -45,7 +45,7 @@ class Wire:
     def resubscribe(self, subscriptions: tuple[str, ...]) -> None:
         del subscriptions
 
-    def order(self, command: TrainCommand, vector: Memory) -> None:
+    def command(self, command: TrainCommand, vector: Memory) -> None:
         self.orders.append(command)
         self.start = vector if command.has_start else None
 

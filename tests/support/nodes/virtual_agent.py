@@ -122,7 +122,7 @@ class Trainers:
         scratch.mkdir(exist_ok=True)
         (scratch / "cache").write_bytes(b"x" * (self.data.scratch_mib << 20))
 
-    def order(self, command, vector) -> None:
+    def command(self, command, vector) -> None:
         data, say = self.data, self.say
         self.num_orders, self._order = self.num_orders + 1, command
 

@@ -43,7 +43,7 @@ from hetertrain_lab.trial.fleet import run_fleet
 from hetertrain_lab.trial.settings import TrialSettings
 from hetertrain_lab.trial.timing import plan_timing
 from hetertrain_lab.trial.turns import TurnLoop
-from hetertrain_vehicle.trainer.orders import train_order
+from hetertrain_vehicle.trainer.commands import carry_out_command
 from tests.support.tasks.faulty.faulty_cars import BUS, SENSOR_FAULTS, FaultyCars
 from tests.support.tasks.faulty.skewed_cars import CLASSES, SkewedCars
 
@@ -294,7 +294,7 @@ def _run_in_try(case):
 def _as_in_an_agent(trainer, *arguments, **_skips):
     """Skip batches with NaN. The simulator and ``try`` stop at the first, to show it to a user."""
     with capture_logs():
-        report = train_order(trainer, *arguments, skips=True)
+        report = carry_out_command(trainer, *arguments, skips=True)
     if trainer.node.labels.get("fault") == FALSE_SHARES:
         return replace(report, classes=dict.fromkeys(report.classes, ONLY_RARE_CLASS))
     return report
@@ -303,8 +303,8 @@ def _as_in_an_agent(trainer, *arguments, **_skips):
 @cache
 def run(case: Case) -> Outcome:
     with (
-        patch.object(trainers, "train_order", _as_in_an_agent),
-        patch.object(turn_job, "train_order", _as_in_an_agent),
+        patch.object(trainers, "carry_out_command", _as_in_an_agent),
+        patch.object(turn_job, "carry_out_command", _as_in_an_agent),
         memory_directory() as directory,
     ):
         if case.route == TRY:

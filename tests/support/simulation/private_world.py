@@ -89,7 +89,7 @@ class Car(PrivateVehicle):
         self.driver.data_changed(7 + len(self.label), self.label, self.world.now)
         self.driver.trainer_replaced(self.world.now)
 
-    def order(self, command, vector) -> None:
+    def command(self, command, vector) -> None:
         self.orders.append(command)
         self._finish_soon(vector, self.life)
 

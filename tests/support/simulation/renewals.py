@@ -26,7 +26,7 @@ from hetertrain_core.protocol.messages import Assignment
 from hetertrain_core.transport import mqtt
 from hetertrain_edge.relay.cell_renewals import Renewals
 from hetertrain_edge.shard import check_ins
-from hetertrain_edge.shard.settings import CellSettings
+from hetertrain_edge.shard.settings import ShardSettings
 from hetertrain_vehicle.link.link_renewal import LinkRenewal
 from tests.support.builders import make_state
 from tests.support.simulation.years import Years
@@ -84,7 +84,7 @@ class Depot:
         self.years = years
         enrolled(years, DEPOT, role="edge", cell_hosts=[DEPOT])
         given = {"node": DEPOT, "advertised_host": DEPOT, "control_url": URL}
-        self.settings = CellSettings(**given, depot=True, state_directory=years.directory)
+        self.settings = ShardSettings(**given, depot=True, state_directory=years.directory)
         self.folder = self.settings.directory / "renewals"
         self.orders: dict[str, Assignment] = {}
         self._numbers: dict[str, int] = {}

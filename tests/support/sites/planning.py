@@ -16,7 +16,7 @@ from torch.nn.functional import cross_entropy
 
 from hetertrain import _cli, site
 from hetertrain.site import ranks
-from hetertrain.site.profile import profile_site
+from hetertrain.site.profile import profile_node
 from hetertrain_core.base.errors import SettingsError, TaskError
 
 WIDTH = 64
@@ -33,7 +33,7 @@ def parts():
 
 def profile_of(layers, **options):
     example = parts()[3]
-    return profile_site(layers, cross_entropy, example, ranks.device(), micro_batches=4, **options)
+    return profile_node(layers, cross_entropy, example, ranks.device(), micro_batches=4, **options)
 
 
 def profiling_counts_sizes_and_leaves_model_and_random_numbers_alone():

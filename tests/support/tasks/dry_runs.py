@@ -3,7 +3,7 @@
 import sys
 import types
 
-from hetertrain._sandbox.dry_run import Rehearsal, rehearse_here
+from hetertrain._sandbox.dry_run import DryRun, run_dry_here
 from hetertrain._task import Node
 from hetertrain_lab.trial.checks.dry_run import exporter_silenced
 from hetertrain_vehicle.dry_run.stages import run_stages
@@ -19,10 +19,10 @@ def dry_run(task_class, scratch, **options):
 def findings_of(task_class, scratch, *, node=Node(id="car"), exports=False):  # noqa: B008
     sys.modules[MODULE] = module = types.ModuleType(MODULE)
     module.Mine = task_class
-    plan = Rehearsal(task=f"{MODULE}:Mine", code=None, scratch=scratch, node=node, exports=exports)
+    plan = DryRun(task=f"{MODULE}:Mine", code=None, scratch=scratch, node=node, exports=exports)
     try:
         with exporter_silenced():
-            found = rehearse_here(plan, run_stages)
+            found = run_dry_here(plan, run_stages)
     finally:
         del sys.modules[MODULE]
     assert not found.failure, found.failure

@@ -9,7 +9,7 @@ from hetertrain import Node, Task
 from hetertrain_core.learning.classes.shares import decode_shares, encode_shares
 from hetertrain_core.protocol.messages import TrainCommand
 from hetertrain_core.protocol.model import plain_integers
-from hetertrain_vehicle.trainer.orders import train_order
+from hetertrain_vehicle.trainer.commands import carry_out_command
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 X = torch.randn(8, 6, generator=torch.Generator().manual_seed(0))
@@ -70,7 +70,7 @@ def turn(trainer, steps=1, heads=(HEAD,), **changes):
     command = TrainCommand(
         steps=steps, is_fresh=False, integers=plain_integers(integers), **options | changes
     )
-    return train_order(trainer, command, vector, skips=True)
+    return carry_out_command(trainer, command, vector, skips=True)
 
 
 def gradient(model):

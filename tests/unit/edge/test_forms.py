@@ -16,8 +16,8 @@ from hetertrain_core.releases.packages.packages import digest_of
 from hetertrain_core.storage.store import Store
 from hetertrain_core.storage.writer import WriterThreads
 from hetertrain_core.transport import mqtt
-from hetertrain_edge.assembly import Relays, Site
-from hetertrain_edge.relay import cell_orders, saved_evaluation
+from hetertrain_edge.assembly import RelayContext, Relays
+from hetertrain_edge.relay import cell_assignments, saved_evaluation
 from tests.support.nodes import gateway_forms
 from tests.support.nodes.gateway import Gateway
 
@@ -29,7 +29,7 @@ def test_a_form_sends_and_stores_what_was_recorded(form):
 
 def start(directory):
     driver = Gateway(directory).driver
-    relays = Relays(Site(lambda: 0.0), driver)
+    relays = Relays(RelayContext(lambda: 0.0), driver)
     relays.recover(0.0, None)
     return driver, relays
 
@@ -99,12 +99,12 @@ def test_an_order_that_a_full_disk_has_refused_is_saved_later(tmp_path, monkeypa
     _, relays = start(tmp_path)
     order = pack(Assignment(node="car", number=1))
     with monkeypatch.context() as full:
-        full.setattr(cell_orders, "write_whole", refuse)
+        full.setattr(cell_assignments, "write_whole", refuse)
         relays.take("north", mqtt.Received(topics.inbox("edge"), order), 0.0)
     if is_overtaken:  # Another gateway of the shard saves a newer one.
         order = pack(Assignment(node="car", number=2))
-        cell_orders.write_whole(tmp_path / "orders" / "car", (order,))
-    relays.tick(cell_orders.RETRY_SECONDS)
+        cell_assignments.write_whole(tmp_path / "orders" / "car", (order,))
+    relays.tick(cell_assignments.RETRY_SECONDS)
     assert (tmp_path / "orders" / "car").read_bytes() == order
 
 

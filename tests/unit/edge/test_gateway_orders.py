@@ -13,10 +13,10 @@ from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.frames import pack, unpack
 from hetertrain_core.protocol.messages import Assignment, JobOrder, NodeState
 from hetertrain_core.transport import mqtt
-from hetertrain_edge.assembly import Relays, Site
+from hetertrain_edge.assembly import RelayContext, Relays
 from hetertrain_edge.driver import GatewayDriver
-from hetertrain_edge.relay.cell_orders import CellOrders
-from hetertrain_edge.relay.cell_queries import CellQuestions
+from hetertrain_edge.relay.cell_assignments import CellAssignments
+from hetertrain_edge.relay.cell_queries import CellQueries
 from tests.support.builders import write_now
 
 
@@ -39,7 +39,7 @@ def test_neither_a_forged_assignment_nor_another_fleets_hides_later_ones(tmp_pat
     south, held = link(), []
     story = [(b"a", b"", 99), (b"a", b"a", 5), (b"a", b"a", 4), (b"b", b"b", 1)]
     for trusted, signature, number in story:
-        orders = CellOrders(
+        orders = CellAssignments(
             tmp_path, south, silent_logger(), write_now, trusting(trusted), held.append
         )
         order = Assignment(node="car", number=number, signature=signature)
@@ -60,7 +60,7 @@ def live(directory, check, side, event, before=None, after=None):
         south=south,
         log=silent_logger(),
     )
-    relays = Relays(Site(lambda: 0.0), driver)
+    relays = Relays(RelayContext(lambda: 0.0), driver)
     relays.recover(0.0, None)
     if before is not None:
         before(driver)
@@ -107,7 +107,7 @@ def test_a_restarted_broker_gets_the_job_order_without_the_cloud_or_the_right_ti
 
 
 def test_an_order_that_a_vehicle_returns_reaches_the_cloud_once_a_minute():
-    relay = CellQuestions("edge", "job", north := link(), link())
+    relay = CellQueries("edge", "job", north := link(), link())
     for now in (0, 1, 61):
         order = Assignment(node="car", number=now)
         relay.handle_south(mqtt.Received(topics.log("car"), pack(order)), now)

@@ -11,7 +11,7 @@ import pytest
 from hetertrain_cloud.aggregator.journal import read_record, write_record
 from hetertrain_core.base.errors import FrameError
 from hetertrain_core.learning.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
-from hetertrain_core.protocol.events import ConfigRecord, CutRecord, Record
+from hetertrain_core.protocol.events import AggregationRecord, ConfigRecord, Record
 from hetertrain_core.protocol.model import Checkpoint, Model
 from hetertrain_core.storage.notes import seal, unseal
 from hetertrain_core.storage.store import FILE, Store
@@ -67,8 +67,8 @@ def test_a_flipped_bit_in_a_note_is_never_read_as_another_value() -> None:
 @pytest.mark.parametrize(
     "record",
     [
-        CutRecord(8, 12),
-        CutRecord(8, None),
+        AggregationRecord(8, 12),
+        AggregationRecord(8, None),
         ConfigRecord(SYNC_PRESETS["sap"], WeightPolicy(), "6b23f8aad717"),
     ],
 )

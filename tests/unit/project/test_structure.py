@@ -11,7 +11,7 @@ import pytest
 
 from hetertrain_cloud.control.jobs.jobs import JobSpecification
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_edge.shard.settings import CellSettings
+from hetertrain_edge.shard.settings import ShardSettings
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.paths import ROOT
 from tests.support.plugins.marks import SLOW_FILE
@@ -122,7 +122,7 @@ def test_documented_settings_are_valid() -> None:
         elif "cloud" in table:
             CloudSettings(**table["cloud"])
         elif "cell" in table:
-            CellSettings(**table["cell"])
+            ShardSettings(**table["cell"])
         else:
             # What `job create --task` adds to a file.
             added = {"task": "a:Task", "evaluate_on_nodes": "privacy" not in table}
@@ -158,7 +158,7 @@ def test_no_test_of_real_processes_has_a_deadline_too_short_for_a_busy_machine()
 
 
 def test_no_test_uses_a_loop_of_paho_that_fails_in_a_worker_with_many_open_files() -> None:
-    """They use ``turn_loop`` or ``TrialClient``."""
+    """They use ``turn_loop`` or ``StepwiseClient``."""
     loops = re.compile(r"\.loop[()]|\.loop_(start|forever)|paho\.mqtt\.(publish|subscribe)\b")
     paths = (ROOT / "tests").rglob("*.py")
     assert [path.name for path in paths if loops.search(path.read_text(encoding="utf-8"))] == []

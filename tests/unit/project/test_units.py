@@ -15,7 +15,7 @@ import yaml
 from hetertrain import _cli
 from hetertrain_core.base import child_process, config
 from hetertrain_core.transport.mqtt import Connection
-from hetertrain_edge.shard.settings import CellSettings
+from hetertrain_edge.shard.settings import ShardSettings
 from hetertrain_vehicle.agent import LAST_REPORT_SECONDS
 from hetertrain_vehicle.trainer.process.trainer_process import END_SECONDS
 from tests.support.paths import ROOT
@@ -62,7 +62,7 @@ def test_a_depots_unit_starts_with_the_manuals_settings_and_outwaits_its_process
     unit, page = read("depot"), (ROOT / "docs/how-to/edge.md").read_text(encoding="utf-8")
     (text,) = re.findall(r"```toml\n(\s*\[cell\].*?)```", page, re.DOTALL)
     (file := tmp_path / "hetertrain.toml").write_text(text)
-    settings = config.load(CellSettings, {"depot": True}, file).settings
+    settings = config.load(ShardSettings, {"depot": True}, file).settings
     assert settings.claim_file is not None
     for path in (settings.state_directory, settings.claim_file):  # It can write nowhere else.
         home = unit["WorkingDirectory"]

@@ -12,7 +12,7 @@ DEPOT = "depot-1=depot.local:8883"
 def test_its_cell_follows_its_job_at_the_depots_address(job, cell):
     enrolled = {"authority_file": "ca", "tls_certificate_file": "crt"}
     settings = VehicleSettings(node="car", job=job, depot=DEPOT, **enrolled)
-    assert (settings.state().cell, settings.follows_cell_list) == (cell, False)
+    assert (settings.state().cell, settings.follows_shard_list) == (cell, False)
     endpoint = settings.model_copy(update={"broker_websocket_path": "/mqtt"}).endpoint_in(cell)
     assert (endpoint.host, endpoint.port, endpoint.websocket_path) == ("depot.local", 8883, None)
 

@@ -10,7 +10,7 @@ from pydantic import ValidationError
 
 from hetertrain_core.base.errors import CredentialError, FrameError
 from hetertrain_core.base.logging import silent_logger
-from hetertrain_core.identity.check_in import CellJob
+from hetertrain_core.identity.check_in import ShardJob
 from hetertrain_core.identity.issued import verify_enrolment
 from hetertrain_core.privacy.statistics import check_file_name
 from hetertrain_core.protocol.exchanges.files import FileChunk, FileRequest
@@ -101,7 +101,7 @@ def test_no_job_node_or_released_file_has_a_path_for_a_name(name: str) -> None:
         with pytest.raises(ValidationError):
             Manifest(job=job, number=1, version=0, files={key: file})
     with pytest.raises(ValidationError):
-        CellJob(name=name, is_running=True, certificate=None)
+        ShardJob(name=name, is_running=True, certificate=None)
 
 
 @pytest.mark.parametrize("name", [*OWNERS_FILES, "/x", "a/../../b", "a\0", "a\n", ""])

@@ -65,7 +65,7 @@ from hetertrain_core.protocol.model import Checkpoint, Model
 from hetertrain_core.storage.outbox import Outbox, Pending, read_pending
 from hetertrain_core.storage.store import FILE, Store
 from hetertrain_core.transport import mqtt
-from hetertrain_vehicle.commands.task_check import TaskTrial, try_on_vehicle
+from hetertrain_vehicle.commands.task_check import TaskCheck, try_on_vehicle
 from hetertrain_vehicle.driver.driver import VehicleDriver
 from hetertrain_vehicle.dry_run import task_steps
 from hetertrain_vehicle.releases.assignment import Choice
@@ -117,7 +117,7 @@ class Nowhere:
     def resubscribe(self, subscriptions: tuple[str, ...]) -> None:
         """Hear nothing."""
 
-    def order(self, command: TrainCommand, vector: Memory) -> None:
+    def command(self, command: TrainCommand, vector: Memory) -> None:
         """Leave it to ``_try``."""
 
     def interrupt(self) -> None:
@@ -232,7 +232,7 @@ def _offer(driver: VehicleDriver, outbox: Outbox, pending: Pending) -> None:
     driver.recover(0.0)
 
 
-def _try(settings: VehicleSettings, choice: Choice | None, steps: int) -> TaskTrial:
+def _try(settings: VehicleSettings, choice: Choice | None, steps: int) -> TaskCheck:
     """Train and evaluate: here, or in the sandbox if the task needs that."""
     if settings.task is None:
         if choice is not None and choice.refused:
@@ -254,10 +254,10 @@ def _try(settings: VehicleSettings, choice: Choice | None, steps: int) -> TaskTr
     except Exception as error:  # the user's code may raise anything
         raise TaskError(f"{settings.task}: {summarise(error, code_of(settings.task))}") from error
     evaluation = task_steps.evaluate(trainer, share_log=settings.share_log)
-    return TaskTrial(ready, initial, trained, evaluation)
+    return TaskCheck(ready, initial, trained, evaluation)
 
 
-def _encode(driver: VehicleDriver, trial: TaskTrial) -> None:
+def _encode(driver: VehicleDriver, trial: TaskCheck) -> None:
     """Let the vehicle hold the initial model, and encode what was learnt as it always does.
 
     Its aggregator pulls, so that it does not wait for its pace; the budget is that of one period.

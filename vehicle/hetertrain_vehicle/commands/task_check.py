@@ -29,7 +29,7 @@ PROGRAM = "hetertrain_vehicle.dry_run.task_steps"
 
 
 @dataclass(frozen=True, slots=True)
-class TaskTrial:
+class TaskCheck:
     """What a trainer would have told its agent."""
 
     ready: TrainerReady
@@ -48,7 +48,7 @@ def try_on_vehicle(
     steps: int,
     seconds: float,
     is_brief: bool = False,
-) -> TaskTrial:
+) -> TaskCheck:
     """Train within ``seconds``, and then evaluate. ``code`` is the folder of a verified package. A
     trial that ``is_brief`` returns no models, and does not wait long for the evaluation.
 
@@ -88,7 +88,7 @@ def try_on_vehicle(
             raise TaskError(f"the task's process left no usable result: {error}") from error
 
 
-def _results(scratch: Path, failure: str) -> TaskTrial:
+def _results(scratch: Path, failure: str) -> TaskCheck:
     def read(name: str) -> bytes:
         # The task may have put anything there, such as a pipe or a link.
         flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW
@@ -96,7 +96,7 @@ def _results(scratch: Path, failure: str) -> TaskTrial:
             return file.read(os.fstat(file.fileno()).st_size)
 
     unfinished = Trained(steps=0, seconds=0.0, failure=failure[:500])
-    return TaskTrial(
+    return TaskCheck(
         unpack_as(TrainerReady, read("ready")),
         unpack_as(Trained, read("initial")),
         unpack_as(Trained, read("trained")),

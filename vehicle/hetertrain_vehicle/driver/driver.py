@@ -195,7 +195,7 @@ class VehicleDriver(Driver):
         """
         uplink, participation = self.uplink, self.participation
         limits = None if uplink.invitation is None else uplink.invitation.budget
-        if limits is None or not participation.is_standby or self.worker.in_flight is not None:
+        if limits is None or not participation.is_idle or self.worker.in_flight is not None:
             return True
         budget = Budget(*limits)
         if now >= self._entered_at + budget.move_pause_seconds:
@@ -459,7 +459,7 @@ class VehicleDriver(Driver):
         elif self._disk_failure or self._silence:
             why = self._silence or self._disk_failure
             waiting_for = f"the disk, before it can send updates: {why}"[:500]
-        elif invitation is not None and self.participation.is_standby:
+        elif invitation is not None and self.participation.is_idle:
             doing_now, waiting_for = STANDBY, self._awaited_turn(invitation)
         return doing_now, waiting_for
 
@@ -621,7 +621,7 @@ class VehicleDriver(Driver):
 
     @property
     def _works(self) -> bool:
-        return not self.rests and not self.participation.is_standby
+        return not self.rests and not self.participation.is_idle
 
     def _follow(self, now: float, *, must_beat: bool = False) -> None:
         """Take versions only while they are trained on, and tell the aggregator of a change."""
@@ -660,9 +660,9 @@ class VehicleDriver(Driver):
     def _order(self) -> None:
         """Give a trainer that is free its next order: evaluating goes before training."""
         slot = self.slot
-        if self.rests or not slot.is_free or self._order_base() or self._has_other_code:
+        if self.rests or not slot.is_free or self._command_base() or self._has_other_code:
             return
-        has_joined = self.worker.version != -1 or self.participation.is_standby
+        has_joined = self.worker.version != -1 or self.participation.is_idle
         if has_joined and (order := self._evaluations.begin()):
             command, vector = order
         elif slot.waiting is not None:
@@ -676,16 +676,16 @@ class VehicleDriver(Driver):
         if self._matched is not None and self._matched is not self._described:
             self._described = self._matched
             command = replace(command, description=self._matched.to_bytes())
-        self._trainer.order(command if command.measures else self._with_anchor(command), vector)
+        self._trainer.command(command if command.measures else self._with_anchor(command), vector)
 
-    def _order_base(self) -> bool:
+    def _command_base(self) -> bool:
         """Order the free trainer to write the base that a fetch awaits; return whether it does."""
         while fetch := self.uplink.baseless:
             ready, vector = self._ready, fetch.replica.vector
             if ready is None or (ready.builds and ready.size == vector.size):
                 self._base_for = fetch
                 self.slot.begin(Activity.BUILDING)
-                self._trainer.order(TrainCommand(steps=0, is_fresh=False, builds=True), vector)
+                self._trainer.command(TrainCommand(steps=0, is_fresh=False, builds=True), vector)
                 return True
             fetch.awaits_base, self.upstream.wakes_at = False, 0.0
         return False

@@ -26,7 +26,7 @@ NO_JOB = "no_job"
 class TrainerPort(Protocol):
     """What the driver asks of a trainer; its answers come back through ``trained``."""
 
-    def order(self, command: TrainCommand, vector: Memory) -> None:
+    def command(self, command: TrainCommand, vector: Memory) -> None:
         """Begin to train ``vector``, which is the trainer's until it reports; never blocks."""
 
     def interrupt(self) -> None:

@@ -99,7 +99,7 @@ class Participation:
         return Mode.DONE if invitation.mode == Mode.TURN and is_over else invitation.mode
 
     @property
-    def is_standby(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether the vehicle rests until it is invited."""
         return self.takes_turns and self.mode in (Mode.REST, Mode.DONE)
 
@@ -123,7 +123,7 @@ class Participation:
         if invitation.sent_at:
             self._epoch = invitation.sent_at - now
         before = self.plateau.decayed_at, self.plateau.is_settled
-        self.plateau.on_decay(invitation.decayed_at)
+        self.plateau.on_degradation(invitation.decayed_at)
         self.plateau.on_verdict(is_settled=invitation.is_settled)
         if (self.plateau.decayed_at, self.plateau.is_settled) != before:
             self._note()
@@ -209,7 +209,7 @@ class Participation:
 
     def may_keep(self, now: float) -> bool:
         """Tell whether to call ``keep_model``: no version follows, or a power cut costs much."""
-        return self.is_standby or self.is_quiet or now >= self._settled_at
+        return self.is_idle or self.is_quiet or now >= self._settled_at
 
     def keep_model(self, now: float, room_bytes: float, *, is_last: bool = False) -> None:
         """Write the model if it is new, fits the owner's budget, and that is due or ``is_last``."""

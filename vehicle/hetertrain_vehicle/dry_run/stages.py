@@ -55,8 +55,8 @@ from hetertrain_core.storage.spill import SPILL_BYTES_MIN, Spill, trim_heap
 from hetertrain_vehicle import dry_run
 from hetertrain_vehicle.dry_run.real_calls import RealCalls
 from hetertrain_vehicle.dry_run.rebuilt import NOT_COMPARED, Located, placed
+from hetertrain_vehicle.trainer.commands import carry_out_command
 from hetertrain_vehicle.trainer.optimizer.eager_optimizers import defer_compiler
-from hetertrain_vehicle.trainer.orders import train_order
 from hetertrain_vehicle.trainer.trainer import Trainer, start_trainer
 from hetertrain_vehicle.trainer.trainer_state import TrainerState
 
@@ -85,7 +85,7 @@ REMEDIES = {
 }
 
 
-class _Rehearsal:
+class _DryRunStages:
     """The stages, and what each leaves to the next."""
 
     def __init__(self, stages: Stages, read: Mapping[str, skipped.Skipped]) -> None:
@@ -296,7 +296,7 @@ class _Rehearsal:
         self._rates.append([])
         with self._real.recorded(trainer.model), self._split.trained.recorded(trainer.model):
             for _ in range(STEPS):
-                report = train_order(trainer, command, trained, skips=False)
+                report = carry_out_command(trainer, command, trained, skips=False)
                 command = replace(command, is_fresh=False, has_start=False)
                 self._rates[-1].append(trainer.schedules.rates)
         self._free(trainer)
@@ -473,9 +473,9 @@ def run_stages(stages: Stages) -> None:
         if log := stages.asked.get("hub_log"):
             hub_files.record(Path(log))
             os.chdir(stages.asked["scratch"])
-            _Rehearsal(stages, read).visit()
+            _DryRunStages(stages, read).visit()
         else:
-            _Rehearsal(stages, read).run()
+            _DryRunStages(stages, read).run()
 
 
 if __name__ == "__main__":

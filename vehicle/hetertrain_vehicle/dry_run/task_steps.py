@@ -26,8 +26,8 @@ from hetertrain_core.base.errors import NoDataError, TaskError
 from hetertrain_core.protocol.frames import Message, pack
 from hetertrain_core.protocol.messages import TrainCommand, Trained
 from hetertrain_core.protocol.model import plain_integers
+from hetertrain_vehicle.trainer.commands import carry_out_command
 from hetertrain_vehicle.trainer.optimizer.eager_optimizers import defer_compiler
-from hetertrain_vehicle.trainer.orders import train_order
 from hetertrain_vehicle.trainer.process.trainer_process import node_from
 from hetertrain_vehicle.trainer.trainer import Trainer
 
@@ -53,7 +53,7 @@ def train(trainer: Trainer, steps: int, *, share_log: bool = False) -> Trained:
         reports_batch_norm=True,
         offsets_classes=True,
     )
-    report = train_order(trainer, command, vector, skips=True, share_log=share_log)
+    report = carry_out_command(trainer, command, vector, skips=True, share_log=share_log)
     return replace(report, payload=vector.data.cast("B"))
 
 

@@ -21,7 +21,7 @@ from hetertrain_vehicle.settings import VehicleSettings
 FILE = "cells.frame"
 
 
-class ListedCells:
+class ListedShards:
     """The agent's thread owns it; ``run_on_disk`` has a write done without holding that up."""
 
     def __init__(

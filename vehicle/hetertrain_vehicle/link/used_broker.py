@@ -16,7 +16,7 @@ from hetertrain._data.live.settings import publish, published
 from hetertrain_core.base.errors import CredentialError
 from hetertrain_core.base.logging import Logger, silent_logger
 from hetertrain_core.transport.endpoint import Endpoint
-from hetertrain_vehicle.link.listed_shards import ListedCells
+from hetertrain_vehicle.link.listed_shards import ListedShards
 from hetertrain_vehicle.settings import VehicleSettings
 
 FILE = "broker.json"
@@ -67,8 +67,8 @@ def used_broker(settings: VehicleSettings) -> tuple[str, Callable[[], Endpoint]]
         return cell, lambda: replace(settings.configured_endpoint(settings.node), **address)
     # A credential that cannot be read is the finding of another check.
     with suppress(CredentialError):
-        if settings.follows_cell_list:
-            roaming = ListedCells(settings, lambda _do: None, silent_logger()).roaming
+        if settings.follows_shard_list:
+            roaming = ListedShards(settings, lambda _do: None, silent_logger()).roaming
             if roaming.address is not None:
                 return roaming.cell, partial(settings.shard_endpoint, roaming.address)
     return cell, partial(settings.endpoint_in, cell)

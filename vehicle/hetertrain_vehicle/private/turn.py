@@ -148,4 +148,4 @@ class Turns:
             version=model.checkpoint.version,
             run_id=model.config.run_id,
         )
-        self._trainer.order(command, self._memory)
+        self._trainer.command(command, self._memory)

@@ -141,7 +141,7 @@ class Evaluations:
         if code is not None or chosen.needs_sandbox:
             usual = chosen.sandbox(None if code is None else code.folder)
             sandbox = replace(usual, reads=(*usual.reads, model), scratch=self._folder / "scratch")
-        order = measuring.Order(
+        order = measuring.MeasuringRequest(
             task=settings.task or evaluation.task,
             model=str(model),
             metric=evaluation.metric.name,

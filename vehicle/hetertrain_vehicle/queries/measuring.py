@@ -1,5 +1,6 @@
-"""The process that runs a task's ``evaluate`` on a version's file. Its argument is an ``Order`` as
-JSON, and it writes ``[value, why there is none]`` as JSON on standard output.
+"""The process that runs a task's ``evaluate`` on a version's file. Its argument is an
+``MeasuringRequest`` as JSON, and it writes ``[value, why there is none]`` as JSON on standard
+output.
 
 It measures the model as a release has it: ``model(None)`` with the file's weights. So ``local``
 tensors are untrained, and a task that builds other frozen tensors than the job's gives no value.
@@ -22,7 +23,7 @@ from hetertrain_core.base.errors import TaskError
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Order:
+class MeasuringRequest:
     """What to measure, and within which of the owner's limits."""
 
     task: str
@@ -39,7 +40,7 @@ class Order:
     memory_mib: int | None
 
 
-def measure(order: Order) -> float:
+def measure(order: MeasuringRequest) -> float:
     """Return the metric on this vehicle's held-out data.
 
     Raises:
@@ -79,7 +80,7 @@ def measure(order: Order) -> float:
 
 def main() -> None:
     """Carry out one order, within the limits."""
-    order = Order(**json.loads(sys.argv[1]))
+    order = MeasuringRequest(**json.loads(sys.argv[1]))
     signal.alarm(math.ceil(order.seconds))  # In case the parent is killed.
     os.nice(order.nice)
     if order.memory_mib is not None:

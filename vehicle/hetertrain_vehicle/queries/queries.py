@@ -121,7 +121,7 @@ class AnsweringProcess:
         return Answered(output, failure)
 
 
-class Questions:
+class Queries:
     """The agent's thread owns it. ``start`` begins work, whose end goes to ``finish``."""
 
     def __init__(

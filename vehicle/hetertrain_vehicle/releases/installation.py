@@ -38,7 +38,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from hetertrain_core.base.retry import retry_seconds
-from hetertrain_core.releases.canary.canary_period import Trial
+from hetertrain_core.releases.canary.canary_period import CanaryPeriod
 from hetertrain_core.releases.files.ways import choose_ways, span_name
 from hetertrain_core.releases.fit import Accepted
 from hetertrain_core.releases.release import Manifest
@@ -72,7 +72,7 @@ class Offer:
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class AssignedRelease:
     """What the control plane says about one job."""
 
     offer: Offer | None = None
@@ -156,7 +156,7 @@ class Installation:
         self.signal_note, self.awaits_signals = NO_REASON, False
         """What is wrong with the offer's signals, and whether that prevents its activation; the
         driver keeps both up to date."""
-        self._order: Order | None = None
+        self._order: AssignedRelease | None = None
         self._pending: Effect | None = None
         self._is_fresh = False
         """Nothing has happened since the last ``Verify``."""
@@ -168,7 +168,7 @@ class Installation:
         self.waits_for = ""
 
     @property
-    def order(self) -> Order | None:
+    def order(self) -> AssignedRelease | None:
         """The newest order, whose ``offer`` is the latest release that the vehicle can activate."""
         if (order := self._order) is None or not order.alternatives:
             return order
@@ -213,7 +213,7 @@ class Installation:
         """Why an effect has failed and awaits its retry; empty if none has."""
         return next((text for text, _, _ in self._failures.values()), "")
 
-    def take(self, order: Order, now: float) -> None:
+    def take(self, order: AssignedRelease, now: float) -> None:
         """Take the newest order."""
         last = self._order
         if last is None or (last.offer, last.shadow) != (order.offer, order.shadow):
@@ -333,14 +333,14 @@ class Installation:
             progress.used = [*(name for name in progress.used if name != current), current]
             self._must_save = True
         for name in progress.used:
-            progress.trials.setdefault(name, Trial())
+            progress.trials.setdefault(name, CanaryPeriod())
         gone = [name for name in progress.trials if name not in {current, *self.disk.folders}]
         for name in gone[: max(0, len(progress.trials) - TRIALS_MAX)]:
             del progress.trials[name]
         progress.used = [name for name in progress.used if name in progress.trials]
 
     def _was_active(self, name: str) -> bool:
-        trial = self.progress.trials.get(name, Trial())
+        trial = self.progress.trials.get(name, CanaryPeriod())
         has_run = trial.seconds > 0 or trial.is_good is not None
         return has_run or name in (self.disk.current, *self.disk.activated)
 

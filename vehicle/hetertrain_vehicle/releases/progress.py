@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pydantic import BaseModel
 
 from hetertrain_core.learning.metrics import METRICS_MAX
-from hetertrain_core.releases.canary.canary_period import Trial
+from hetertrain_core.releases.canary.canary_period import CanaryPeriod
 from hetertrain_core.releases.canary.detections import Detections
 from hetertrain_core.releases.canary.disagreement import (
     NO_PREVIOUS,
@@ -85,7 +85,7 @@ class Progress(BaseModel):
 
     used: list[str] = []
     """The latest last."""
-    trials: dict[str, Trial] = {}
+    trials: dict[str, CanaryPeriod] = {}
     recalled: list[str] = []
     """Taken back by the control plane, and never used again."""
     withdrawn: str = ""
@@ -118,11 +118,11 @@ class Progress(BaseModel):
 
     def retry(self, name: str, number: int, current: str) -> bool:
         """Forget a failure, once for each ``number``; return whether that number is new."""
-        trial = self.trials.get(name) or Trial()
+        trial = self.trials.get(name) or CanaryPeriod()
         if number <= trial.retry or name in self.recalled:
             return False
         if trial.is_good is False:
-            trial = Trial()
+            trial = CanaryPeriod()
             self.withdrawn = "" if self.withdrawn == name else self.withdrawn
             self.used = [each for each in self.used if each != name or each == current]
         trial.retry, self.trials[name] = number, trial
@@ -196,7 +196,7 @@ class Progress(BaseModel):
         if misfit := disk.misfit(name):
             return Unused(Cause.UNFIT, misfit)
         if name not in self.trials:  # The application was faster than the check after a switch.
-            self.trials[name] = Trial()
+            self.trials[name] = CanaryPeriod()
         trial, watched = self.trials[name], disk.watched(name)
         trial.add(metrics, watched)
         for metric, value in metrics.items():
@@ -233,7 +233,9 @@ class Progress(BaseModel):
         shadow, active = report[:2]
         if active not in disk.whole or (shadow and active != disk.current):
             return _OTHER_LINKS
-        trial = self.trials.setdefault(active, Trial())  # The switch may not be verified yet.
+        trial = self.trials.setdefault(
+            active, CanaryPeriod()
+        )  # The switch may not be verified yet.
         trial.dead_seconds = 0.0
         if shadow in disk.whole and shadow == self.candidate(disk):
             if is_same_model(disk.whole[shadow], disk.whole[active]):
@@ -286,10 +288,12 @@ class Progress(BaseModel):
     def judge(
         self, disk: Inventory, *, is_alone: bool = False, allows_shadows: bool = True
     ) -> bool:
-        """Judge the release in use as ``Trial.judge`` does; return whether that was necessary."""
+        """Judge the release in use as ``CanaryPeriod.judge`` does; return whether that was
+        necessary.
+        """
         if (trial := self._running(disk)) is None:
             return False
-        before, is_new = self._trial_before(disk)
+        before, is_new = self._canary_period_before(disk)
         if is_running := trial.is_running:
             manifest = disk.whole[disk.current]
             found = trial.judge_outputs(
@@ -298,15 +302,15 @@ class Progress(BaseModel):
             trial.is_good, trial.why, trial.codes = found.is_good, found.why, int(found.codes)
             trial.baseline = None  # It follows from the whole canary period.
         if trial.is_good and (rule := disk.rule(disk.current)):
-            trial.fix_baseline(rule, Trial() if is_new else before)
+            trial.fix_baseline(rule, CanaryPeriod() if is_new else before)
         return is_running
 
-    def _running(self, disk: Inventory) -> Trial | None:
+    def _running(self, disk: Inventory) -> CanaryPeriod | None:
         """Return the active release's trial, which pauses while the application cannot run it."""
         is_running = disk.current in disk.whole and not disk.misfit(disk.current)
         return self.trials[disk.current] if is_running else None
 
-    def _trial_before(self, disk: Inventory) -> tuple[Trial, bool]:
+    def _canary_period_before(self, disk: Inventory) -> tuple[CanaryPeriod, bool]:
         """Return the latest earlier trial that has the metric of the release in use, and whether
         the task has changed since. If its files are gone, the previous release stands for it.
         """
@@ -315,7 +319,7 @@ class Progress(BaseModel):
             if metric in (trial := self.trials[name]).means:
                 old = disk.whole.get(name) or disk.whole.get(self._previous(disk))
                 return trial, old is not None and is_new_task(disk.whole[disk.current], old)
-        return Trial(), False
+        return CanaryPeriod(), False
 
 
 def _lacks(metric: str) -> Unused:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from math import inf
 
 from hetertrain_core.protocol.messages import ReleaseState
-from hetertrain_core.releases.canary.canary_period import Trial
+from hetertrain_core.releases.canary.canary_period import CanaryPeriod
 from hetertrain_core.releases.canary.disagreement import SAME_MODEL, is_same_model
 from hetertrain_core.releases.canary.production_error import NO_WINDOW
 from hetertrain_core.releases.phrases import codes_of
@@ -29,7 +29,7 @@ def release_states(machine: Installation, download: Why, now: float) -> list[Rel
     latest = [offer.name if offer else "", machine.disk.current, progress.withdrawn]
     latest[:0] = (each.name for each in machine.awaited)
     names = [*latest, *(reversed(progress.trials) if now < machine.retell_until else ())]
-    states = [_trial_state(machine, name, download) for name in dict.fromkeys(names) if name]
+    states = [_canary_state(machine, name, download) for name in dict.fromkeys(names) if name]
     states = [each if each.release in latest else replace(each, metrics={}) for each in states]
     if (shadow := _shadow_state(machine, download)) and shadow.release not in names:
         states.insert(2, shadow)
@@ -47,10 +47,10 @@ def failed(cause: str) -> Why:
     return Why(FAILED + cause, ReasonCode.FAILED) if cause else NO_REASON
 
 
-def _trial_state(machine: Installation, name: str, download: Why) -> ReleaseState:
+def _canary_state(machine: Installation, name: str, download: Why) -> ReleaseState:
     chosen = machine.order.offer if machine.order else None
     offer = next((each for each in (chosen, *machine.awaited) if each and each.name == name), None)
-    trial = machine.progress.trials.get(name) or Trial()
+    trial = machine.progress.trials.get(name) or CanaryPeriod()
     state, why = _standing(machine, name, offer, trial, download)
     rule = machine.disk.rule(name) if state == Standing.IN_USE else None
     window = trial.window(rule) if state == Standing.IN_USE else None
@@ -82,7 +82,7 @@ def _trial_state(machine: Installation, name: str, download: Why) -> ReleaseStat
 
 
 def _standing(
-    machine: Installation, name: str, offer: Offer | None, trial: Trial, download: Why
+    machine: Installation, name: str, offer: Offer | None, trial: CanaryPeriod, download: Why
 ) -> tuple[Standing, Why]:
     disk = machine.disk
     failure, why = failed(machine.failure), Why(trial.why, codes_of(trial.why, trial.codes))

@@ -32,12 +32,12 @@ from hetertrain_core.storage.modes import make_open_folder
 from hetertrain_core.storage.writer import nothing
 from hetertrain_vehicle.releases.installation import (
     RETRY_SECONDS,
+    AssignedRelease,
     Delete,
     Effect,
     Install,
     Installation,
     Offer,
-    Order,
     Save,
     Switch,
     SwitchShadow,
@@ -97,9 +97,9 @@ class _Assigned:
     held: Sequence[str] = ()
     retries: list[tuple[Offer, int]] = field(default_factory=list)
 
-    def order(self, job: str, recalled: Sequence[str]) -> Order:
+    def of_job(self, job: str, recalled: Sequence[str]) -> AssignedRelease:
         """Return what it says about one job."""
-        return Order(
+        return AssignedRelease(
             self.offers.get(job),
             recalled,
             self.recall.unfit if self.recall else None,
@@ -279,7 +279,7 @@ class Releases:
             self._open(job)
         for job, model in self._models.items():
             own = [name for of, name in recalled if of == job]
-            model.machine.take(found.order(job, own), now)
+            model.machine.take(found.of_job(job, own), now)
 
     def _within_limit(
         self, recalled: Sequence[tuple[str, str]], trusted: Collection[str]

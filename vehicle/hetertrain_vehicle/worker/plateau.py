@@ -77,7 +77,7 @@ class Plateau:
             self.has_new_data, self.stamp = True, stamp
         self.held = examples
 
-    def on_decay(self, decayed_at: int) -> None:
+    def on_degradation(self, decayed_at: int) -> None:
         """Resume training once for each decay of the job's release; 0 stands for no decay."""
         if decayed_at and decayed_at != self.decayed_at:
             self.decayed_at, self.examples, self.is_resumed = decayed_at, 0, True

@@ -3,8 +3,9 @@
 A trainer has one order at a time, and answers each with one report. Its presence and its activity
 are separate, because an idle vehicle's trainer may still report while it is being ended.
 
-The worker's order to train is open from ``open_order`` until ``close_order``. It may be ``waiting``
-for part of that time: while the vehicle rests, or the trainer is absent or busy with other work.
+The worker's order to train is open from ``open_command`` until ``close_command``. It may be
+``waiting`` for part of that time: while the vehicle rests, or the trainer is absent or busy with
+other work.
 """
 
 from __future__ import annotations
@@ -54,12 +55,12 @@ class TrainerSlot:
         """Whether the trainer can take an order now."""
         return self.presence is Presence.READY and self.activity is Activity.IDLE
 
-    def open_order(self) -> None:
+    def open_command(self) -> None:
         """Note that the worker has ordered training."""
         assert not self.has_open_order, "the worker has one order at a time"
         self.has_open_order = True
 
-    def close_order(self) -> None:
+    def close_command(self) -> None:
         """Note that the worker's order was answered, or was lost with its trainer."""
         self.has_open_order = self.is_interrupted = False
 
@@ -76,7 +77,7 @@ class TrainerSlot:
     def on_ready(self) -> None:
         """Note that a new trainer has loaded. It knows nothing of earlier orders."""
         self.presence, self.activity, self.waiting = Presence.READY, Activity.IDLE, None
-        self.close_order()
+        self.close_command()
 
     def on_failure(self) -> None:
         """Note that the trainer is gone, and will not report."""

@@ -70,7 +70,7 @@ class UnsentWork:
         self.steps += progress.steps
         self.has_earlier = progress.steps > 0
 
-    def take_back(self, update: Update) -> None:
+    def restore_update(self, update: Update) -> None:
         """Add all of an update that was never sent."""
         self.steps, self.has_earlier = self.steps + update.steps, True
         self.local.learn(codec.parse(update.payload, self.local.size))

@@ -180,7 +180,7 @@ class Worker:
             case Verdict():
                 self._settle(event, now)
             case NotStored():
-                self._take_back(now)
+                self._undo_update(now)
             case Sync() if self._sits_out(event):
                 return Ready(flushed=event.sync, wake_at=self._wake_at)
             case Tick():
@@ -298,7 +298,7 @@ class Worker:
         return self._pending is not None or can_answer or must_hold or self._is_due(now)
 
     def _handle_progress(self, report: Trained) -> None:
-        self.slot.close_order()
+        self.slot.close_command()
         self.work.add(report, self.version)
         self.num_steps += report.steps
         self.examples = report.examples or self.examples
@@ -342,14 +342,14 @@ class Worker:
             if self.is_dismissed:
                 self._change_duty(Cause.REFUSED_AS_STALE if is_stale else Cause.REFUSED)
 
-    def _take_back(self, now: float) -> None:
+    def _undo_update(self, now: float) -> None:
         """Undo the update that was just made, and wait before making the next."""
         update, self.in_flight = self.in_flight, None
         assert update is not None, "it was just made"
         self.next_seq, self._saved_on = update.seq, update.saved_on
         self.num_updates -= 1
         self.unmerged.drop(update.seq)
-        self.work.take_back(update)
+        self.work.restore_update(update)
         self.cadence.on_not_stored(now)
         self._end_hold_for_update()
 
@@ -541,7 +541,7 @@ class Worker:
             classes=self.classes.for_trainer if offsets_classes else {},
         )
         self._must_restart = self._is_fresh = False
-        self.slot.open_order()
+        self.slot.open_command()
         return command
 
     def _moment_gain(self) -> float:

@@ -1,7 +1,7 @@
 """How soon is a release's decay noticed, and how often without cause? A part of ``bench month``.
 
-Cars run the agent's ``Trial`` on one report a minute for 40 minutes a day, and the cloud's
-``judge_field`` hears each of them after every trip. In every second fleet, a sensor breaks.
+Cars run the agent's ``CanaryPeriod`` on one report a minute for 40 minutes a day, and the cloud's
+``judge_production`` hears each of them after every trip. In every second fleet, a sensor breaks.
 """
 
 from __future__ import annotations
@@ -22,8 +22,12 @@ from hetertrain._data.tables import read_table
 from hetertrain_bench.harness import Bench, Results, Target, median, missed
 from hetertrain_bench.learning.month.tasks import DEFAULTS, INPUTS
 from hetertrain_core.base.errors import TableError
-from hetertrain_core.releases.canary.canary_period import Trial
-from hetertrain_core.releases.canary.production_error import FieldVerdict, Window, judge_field
+from hetertrain_core.releases.canary.canary_period import CanaryPeriod
+from hetertrain_core.releases.canary.production_error import (
+    ProductionVerdict,
+    Window,
+    judge_production,
+)
 from hetertrain_core.releases.release import WatchRule
 
 Errors = NDArray[np.float64]
@@ -48,7 +52,7 @@ DECAY_FACTOR, ALERT_DAYS_MAX, PATIENCE_DAYS = 1.5, 3, 30
 CAR_SIGMA, TRIP_SIGMA, DAY_SIGMA = 0.2, 0.35, 0.05
 """Of the logarithm of the generated errors: between cars, a car's trips, and the fleet's days."""
 TRIPS_MIN = 10
-_NO_TRIAL = Trial()
+_NO_TRIAL = CanaryPeriod()
 BROKEN = (10.0, 0.01, math.nan)
 """What a broken sensor does to a car's errors."""
 
@@ -60,10 +64,10 @@ class _Fleet:
         self._cars, self._rule, self._rng = cars, WatchRule.parse(rule), rng
         self._faults = [1.0] * len(cars)
         self._windows: dict[str, Window] = {}
-        self.verdict = FieldVerdict()
-        self._trials = earlier = [Trial() for _ in cars]
+        self.verdict = ProductionVerdict()
+        self._trials = earlier = [CanaryPeriod() for _ in cars]
         self.drive(PATIENCE_DAYS)  # With the release before, for ``current``.
-        self._trials = [Trial(is_good=True) for _ in cars]
+        self._trials = [CanaryPeriod(is_good=True) for _ in cars]
         for trial, before in zip(self._trials, earlier, strict=True):
             trial.fix_baseline(self._rule, before)
         self._faults[0] = fault
@@ -98,7 +102,7 @@ class _Fleet:
         old = self._windows.get(name := f"car-{car}")
         if heard is not None and (old is None or old.number != heard.number):
             self._windows[name] = heard
-            self.verdict = judge_field(
+            self.verdict = judge_production(
                 self._windows,
                 self._rule.sign,
                 num_vehicles=len(self._cars),

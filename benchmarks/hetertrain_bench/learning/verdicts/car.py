@@ -107,7 +107,7 @@ class Car:
         self._disk, self._saved, self._order = (
             Inventory(),
             Progress().model_dump(),
-            installation.Order(),
+            installation.AssignedRelease(),
         )
         self.records: dict[str, Record] = {}
         self._start()
@@ -129,7 +129,7 @@ class Car:
             job="bench", number=number, version=0, files=files, watch=watch, reports=reports
         )
         self._disk = replace(self._disk, whole={**self._disk.whole, name: manifest})
-        self._order = installation.Order(installation.Offer(name, b"", manifest, ()))
+        self._order = installation.AssignedRelease(installation.Offer(name, b"", manifest, ()))
         self._start()
 
     def drive(self, values: Minute, disagreements: Iterable[float] = ()) -> None:

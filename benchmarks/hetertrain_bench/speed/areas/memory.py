@@ -39,9 +39,9 @@ COMMAND_RUNS = 5
 _DRY_RUN = """
 import sys
 from pathlib import Path
-from hetertrain._sandbox.dry_run import Rehearsal, rehearse
+from hetertrain._sandbox.dry_run import DryRun, run_dry
 from hetertrain._task import Node
-found = rehearse(Rehearsal(task=sys.argv[1], code=None, scratch=Path("scratch"), node=Node(id="a")))
+found = run_dry(DryRun(task=sys.argv[1], code=None, scratch=Path("scratch"), node=Node(id="a")))
 sys.exit(found.failure or "; ".join(each.text for each in found.findings) or None)
 """
 _REQUEST = f"""

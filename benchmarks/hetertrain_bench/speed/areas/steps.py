@@ -18,7 +18,7 @@ from hetertrain._task import Batch, Node, Task
 from hetertrain_bench.harness import Bench, seconds_of
 from hetertrain_bench.speed.case import Case, Cost
 from hetertrain_core.protocol.messages import TrainCommand
-from hetertrain_vehicle.trainer.orders import train_order
+from hetertrain_vehicle.trainer.commands import carry_out_command
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 CLASSES = 10
@@ -93,7 +93,7 @@ def _measure(setup: _Setup, bench: Bench, *, is_turn: bool) -> tuple[Cost, Cost]
     )
 
     def ours() -> None:
-        train_order(trainer, next(orders), vector, skips=True, is_interrupted=own_end.poll)
+        carry_out_command(trainer, next(orders), vector, skips=True, is_interrupted=own_end.poll)
 
     def plain() -> None:
         for inputs, labels in trainer.source:

@@ -46,8 +46,8 @@ from hetertrain_core.aggregation.update import (
     OPEN_GROUPS_MAX,
     Contribution,
     Partial,
+    aggregate,
     contribution_weights,
-    cut,
     slots_for,
 )
 from hetertrain_core.base.errors import FormatError, FrameError, PayloadError
@@ -58,9 +58,9 @@ from hetertrain_core.learning.policy import JobConfig, Statistics, SyncPolicy, W
 from hetertrain_core.learning.recipe import Recipe
 from hetertrain_core.learning.strategies import StrategyConfig
 from hetertrain_core.protocol.events import (
+    AggregationRecord,
     Attendance,
     ConfigRecord,
-    CutRecord,
     NodeGone,
     Record,
     SkipRecord,
@@ -208,7 +208,7 @@ class Aggregator(Collector):
         if new_version is not None and new_version.contributions:
             model = new_version.model
             terms = new_version.attendance, self.recipe.name, new_version.decision
-            persist.append(CutRecord(model.version, model.sync, *terms, new_version.shares))
+            persist.append(AggregationRecord(model.version, model.sync, *terms, new_version.shares))
             pulls = self.laggards(self.checkpoint.version)
         wake_at, evidence, self._evidence = self._wake_at(), tuple(self._evidence), []
         records, copied, self._copied = tuple(persist), tuple(self._copied), []
@@ -322,9 +322,9 @@ class Aggregator(Collector):
             case SkipRecord(version):
                 self._skip_to(version)
                 return None
-            case CutRecord(version, sync, attendance, name, decision, shares):
+            case AggregationRecord(version, sync, attendance, name, decision, shares):
                 recipe = self._recipe_named(name)
-                new_version = self._cut(sync, attendance, recipe, decision, shares)
+                new_version = self._aggregate(sync, attendance, recipe, decision, shares)
                 assert self.checkpoint.version == version, "the journal repeats what happened"
                 self.last_sync = max(self.last_sync, sync or 0)
                 return new_version
@@ -604,14 +604,14 @@ class Aggregator(Collector):
             self._sync_closes_at = None
             self._schedule_sync(now)
             if self.open.contributions:
-                return self._cut_now(sync, now)
+                return self._aggregate_now(sync, now)
             return NewVersion(self.model(sync), ())
         if not self.open.contributions:
             return None
-        self._cut_due_at = self._next_cut_at(now)
-        return self._cut_now(None, now) if now >= self._cut_due_at else None
+        self._cut_due_at = self._next_aggregation_at(now)
+        return self._aggregate_now(None, now) if now >= self._cut_due_at else None
 
-    def _cut_now(self, sync: int | None, now: float) -> NewVersion:
+    def _aggregate_now(self, sync: int | None, now: float) -> NewVersion:
         """Choose the period that the next version announces, and make that version."""
         interval = 0.0 if self._newest_at is None else now - self._newest_at
         self.period.advance(self.policy, self.gate.size, interval, self.recipe)
@@ -625,7 +625,7 @@ class Aggregator(Collector):
         shares = self._chains.divide(chains, self.checkpoint.version)
         num = sum(c.updates for c in chains if shares[c.gateway] < DISCOUNTED_SHARE * c.fleet_share)
         num += self._num_late_discounted()
-        made = self._cut(sync, self._attendance(), self.recipe, decision, shares)
+        made = self._aggregate(sync, self._attendance(), self.recipe, decision, shares)
         return replace(made, num_discounted=num)
 
     def _num_late_discounted(self) -> int:
@@ -656,7 +656,7 @@ class Aggregator(Collector):
         own = fmean(masses[node] for node in sorted(cells[gateway]))
         return min(1.0, self.share_of(gateway, cells) * own / fmean(masses.values()))
 
-    def _next_cut_at(self, now: float) -> float:
+    def _next_aggregation_at(self, now: float) -> float:
         """Return when the open version, which has updates, will be cut if no more come."""
         num_nodes, due_at = self.open.num_nodes, self._cut_due_at
         if self.period.gathers_turns and self.members.num_active and self._newest_at is not None:
@@ -677,7 +677,7 @@ class Aggregator(Collector):
         steps = self.fleet.median_steps(self.open)
         return Attendance(self.members.num_active, self.is_apart, steps=steps)
 
-    def _cut(
+    def _aggregate(
         self,
         sync: int | None,
         attendance: Attendance | None,
@@ -699,7 +699,7 @@ class Aggregator(Collector):
         usual = self.statistics[version]
         terms = self.fleet.terms(closed, self.weights, usual.examples_cap, attendance, recipe)
         self.optimizer.measures_agreement = self.fleet.ceiling > 0
-        self.checkpoint = cut(
+        self.checkpoint = aggregate(
             self.checkpoint,
             closed,
             terms.weights,
@@ -732,7 +732,7 @@ class Aggregator(Collector):
         self.open = Partial()
         self.norm_budget.renew()
         cells = self._relayed.cells()
-        self._relayed.cut(self.statistics)
+        self._relayed.begin_version(self.statistics)
         senders, self._senders = frozenset(self._senders), set()
         self._cut_due_at = None
         contributions = tuple(closed.in_order())
@@ -750,7 +750,7 @@ class Aggregator(Collector):
         at = self._sync_due_at if self._sync_closes_at is None else self._sync_closes_at
         return None if at is None else max(0.0, at - now)
 
-    def seconds_to_cut(self, now: float) -> float | None:
+    def seconds_to_aggregation(self, now: float) -> float | None:
         """Return the time until the open version is cut if no more updates come; None: it has none
         yet, or a synchronisation ends it.
         """

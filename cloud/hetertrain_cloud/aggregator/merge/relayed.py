@@ -88,7 +88,7 @@ class Relayed:
             bases.setdefault(item.base_version, {})[key] = fingerprint
             self._open.setdefault(gateway, set()).add(item.node)
 
-    def cut(self, bases: Container[int]) -> None:
+    def begin_version(self, bases: Container[int]) -> None:
         """Begin the next version, whose updates may start from ``bases``."""
         self._open.clear()
         kept = self._fingerprints = {

@@ -516,7 +516,7 @@ class PrivateJobDriver:
         batches.close(each.key for each in (*members, *refused))
         new = None
         if opened.total is not None and self._check(batches, opened.total, closed):
-            new = self._cut(opened.total, number, members, now)
+            new = self._aggregate(opened.total, number, members, now)
         self.store.then(lambda now: self._release(new, now), now)
 
     def _check(self, batches: Batches, total: NDArray[np.float64], closed: ClosedBatch) -> bool:
@@ -545,7 +545,7 @@ class PrivateJobDriver:
         detail = f"the vehicle is excluded: {why}"
         self.cell.refuse(FrameRefused(Reason.BATCH_NORM.value, detail, node))
 
-    def _cut(
+    def _aggregate(
         self, total: NDArray[np.float64], number: int, members: list[Held], now: float
     ) -> NewVersion:
         terms, batches = self._terms, self.batches

@@ -21,7 +21,7 @@ from hetertrain_core.aggregation.partial_gate import believable
 from hetertrain_core.aggregation.update import Contribution, Group, Partial
 from hetertrain_core.base.errors import FrameError
 from hetertrain_core.learning.policy import Statistics
-from hetertrain_core.protocol.events import UNNAMED_RECIPE, CutRecord
+from hetertrain_core.protocol.events import UNNAMED_RECIPE, AggregationRecord
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_core.storage.upgrade import old_frames
 from hetertrain_core.storage.upgrade.old_codec import decode
@@ -63,7 +63,7 @@ def repeat(machine: Aggregator, record: bytes) -> NewVersion | None:
             raise FrameError("content", "a version has no update left")
         sync = record.removeprefix(CUT)
         return machine.replay(
-            CutRecord(
+            AggregationRecord(
                 machine.checkpoint.version + 1, int(sync) if sync else None, recipe=UNNAMED_RECIPE
             )
         )

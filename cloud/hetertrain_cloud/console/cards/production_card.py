@@ -28,7 +28,7 @@ GROUPS: Columns[tuple[str, GroupFigures]] = (
 )
 
 
-class FieldCard:
+class ProductionCard:
     """Shows the fleet's error, or one line for each value of a label that the viewer chooses."""
 
     def __init__(self, view: View) -> None:
@@ -50,7 +50,9 @@ class FieldCard:
     async def refresh(self, release: ReleaseStory) -> None:
         """Show a release as the API has just given it, and read its history."""
         field = release.field
-        self._samples = (await self._view.api.send(routes.list_field_errors(release.name))).items
+        self._samples = (
+            await self._view.api.send(routes.list_production_errors(release.name))
+        ).items
         self._metric, self._held_out = field.metric, release.origin.metrics.get(field.metric)
         self._held_out_name = "held-out" + ", before the export" * bool(release.export_caveat)
         self._absent.show(absence(release, has_history=bool(self._samples)))

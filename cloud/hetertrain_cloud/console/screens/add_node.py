@@ -124,7 +124,9 @@ class _TokenForm:
             error.field.complain(words.sentence(str(error)))
             error.field.focus()
             return
-        if made := await forms.send(self._view, self._fields, routes.create_claim(body=body)):
+        if made := await forms.send(
+            self._view, self._fields, routes.create_enrolment_token(body=body)
+        ):
             self._dialog.close()
             await self._changed()
             claim, url = made.claim, self._view.origin
@@ -155,7 +157,7 @@ class _TokenForm:
     async def _serve_job(self, body: dict[str, Any]) -> tuple[str, ...]:
         """Add the labels that the chosen job requires to ``body``; return the gateway's flags."""
         node = body["node"]
-        if node and await self._find(routes.show_cell(node)):
+        if node and await self._find(routes.show_shard(node)):
             return ()  # A shard or depot serves all jobs.
         job = next((job for job in self._jobs.items if job.name == self._job.value), None)
         if job is None:
@@ -199,7 +201,7 @@ def show_token(view: View, claim: ClaimShown, joining: Joining) -> None:
 
         async def look() -> None:
             try:
-                now = await view.api.send(routes.show_claim(claim.id))
+                now = await view.api.send(routes.show_enrolment_token(claim.id))
             except ProblemAnswer:
                 return  # It is tried again, and the page itself says what is wrong.
             joined.show(now)

@@ -24,7 +24,7 @@ EXPIRING_DAYS = 7
 USABLE, ALL = "Usable", "All tokens"
 
 
-def claim_state(claim: ClaimShown) -> dict[str, str]:
+def token_state(claim: ClaimShown) -> dict[str, str]:
     """Say whether a claim can still be used, and if not, why."""
     if claim.revoked_at is not None:
         return {"text": "revoked", "tone": "bad"}
@@ -37,10 +37,10 @@ def claim_state(claim: ClaimShown) -> dict[str, str]:
 
 def is_usable(claim: ClaimShown) -> bool:
     """Tell whether a node can join with a claim."""
-    return claim_state(claim)["text"] == "usable"
+    return token_state(claim)["text"] == "usable"
 
 
-def claim_for(claim: ClaimShown) -> dict[str, str]:
+def token_audience(claim: ClaimShown) -> dict[str, str]:
     """Say which nodes a claim is for."""
     node = claim.node
     return (node_cell(node) if node else {"text": ROLES[claim.role]}) | {"note": claim.id}
@@ -74,8 +74,8 @@ PENDING_COLUMNS: Columns[NodeShown] = (
     Column("Since", lambda each: each.enrolled_at, "ago"),
 )
 CLAIM_COLUMNS: Columns[ClaimShown] = (
-    Column("For", claim_for, "link"),
-    Column("State", claim_state, "pill"),
+    Column("For", token_audience, "link"),
+    Column("State", token_state, "pill"),
     Column("Labels", lambda claim: words.label_texts(claim.labels), "labels"),
     Column("Used", used, "bar"),
     Column("Approval", lambda claim: "needed" if claim.needs_approval else "not needed"),
@@ -107,7 +107,7 @@ class Enrolment:
                 button("Add a node", self._add, "button-primary", "add")
         if view.may("nodes:read"):
             self._show_pending()
-        self._show_claims()
+        self._show_tokens()
         if view.may("nodes:read"):
             self._show_expiring()
         await view.live(self._refresh, SECONDS)
@@ -149,9 +149,9 @@ class Enrolment:
             several = link("Approve several at once", address, "card-foot")
         self._lists.append(pending)
 
-    def _show_claims(self) -> None:
+    def _show_tokens(self) -> None:
         async def read(**query: object) -> Page[ClaimShown]:
-            return await self._view.api.send(routes.list_claims(**self._asked, **query))
+            return await self._view.api.send(routes.list_enrolment_tokens(**self._asked, **query))
 
         async def choose(which: str) -> None:
             self._asked["is_usable"] = True if which == USABLE else None
@@ -201,7 +201,7 @@ class Enrolment:
         self._view.confirm(f"Refuse {node.name}?", text, "Refuse", then)
 
     def _revoke(self, claim: ClaimShown) -> None:
-        request = routes.revoke_claim(claim.id)
+        request = routes.revoke_enrolment_token(claim.id)
         do = partial(self._view.order, request, "The enrolment token is revoked.", self._refresh)
         text = "No more nodes can join with it. Nodes that joined with it stay."
         self._view.confirm("Revoke this enrolment token?", text, "Revoke", do)

@@ -59,8 +59,8 @@ async def build(view: View) -> None:
     with view.head():
         if view.may("claims:write"):
             link("Add a gateway", ADD, "button button-primary")
-    has_cells = bool((await view.api.send(routes.list_cells(limit=1))).items)
-    cell_list = shards.cell_list(view) if has_cells else None
+    has_cells = bool((await view.api.send(routes.list_shards(limit=1))).items)
+    cell_list = shards.shard_list(view) if has_cells else None
     with card("Gateways" if has_cells else "", "card-flush"):
         read = view.api.reader(routes.list_gateways())
         nothing = view.offer("claims:write", *NOTHING)

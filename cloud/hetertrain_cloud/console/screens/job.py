@@ -134,7 +134,7 @@ class Parameters:
         self.show(self._given)
 
 
-def by_lag(found: Mapping[int, int]) -> dict[str, Any]:
+def by_staleness(found: Mapping[int, int]) -> dict[str, Any]:
     """Return a chart of counts by lag, every lag up to the highest; a long tail stands together."""
     last = max(found, default=0)
     shown = {str(lag): float(found.get(lag, 0)) for lag in range(min(last, LAGS_SHOWN) + 1)}
@@ -229,7 +229,7 @@ async def build(view: View) -> None:
         counts = live.updates_by_lag if live else {}
         lag_card.set_visibility(bool(counts))
         if counts:
-            lags.draw("updates by staleness", by_lag(counts))
+            lags.draw("updates by staleness", by_staleness(counts))
         notices.show((job_findings(job), evaluations.job_notices(job)))
         links.show(job)
         excluded.show(job)

@@ -77,7 +77,7 @@ def actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Action
     def order(word: str, route: Route[object], text: str, question: QuestionListed) -> None:
         async def do() -> None:
             if await view.succeeds(route(question.name), "Request accepted."):
-                if route is routes.delete_question:
+                if route is routes.delete_query:
                     view.go("/questions")
                 else:
                     await changed()
@@ -87,16 +87,16 @@ def actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Action
     close = partial(
         order,
         "Close",
-        routes.close_question,
+        routes.close_query,
         "The result is computed from the answers so far, once.",
     )
     cancel = partial(
-        order, "Cancel", routes.cancel_question, "There is no result, and spent ε is not refunded."
+        order, "Cancel", routes.cancel_query, "There is no result, and spent ε is not refunded."
     )
     delete = partial(
         order,
         "Delete",
-        routes.delete_question,
+        routes.delete_query,
         "Its result is lost. Repeating the query costs ε again.",
     )
     offered: list[Action[QuestionListed]] = [
@@ -107,7 +107,7 @@ def actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Action
     return offered if view.may("jobs:write") else []
 
 
-def new_question(view: View) -> None:
+def new_query(view: View) -> None:
     """Ask what to ask; the expected errors come before anything is spent."""
     number: dict[str, Any] = {"kind": "number", "step": "any"}
     with Dialog(view, "New query", is_wide=True) as dialog, tag("div", "", "form"):
@@ -137,7 +137,7 @@ def new_question(view: View) -> None:
             "name": Field("Name", hint="Empty: a random one."),
         }
 
-    _review(view, dialog, fields, routes.preview_question(), routes.create_question())
+    _review(view, dialog, fields, routes.preview_query(), routes.create_query())
 
 
 def new_evaluation(view: View, job: str, version: int) -> None:
@@ -242,14 +242,14 @@ async def build(view: View) -> None:
     """Make the list."""
     with view.head():
         if view.may("jobs:write"):
-            button("New query", partial(new_question, view), "button-primary", "add")
+            button("New query", partial(new_query, view), "button-primary", "add")
 
     async def refresh() -> None:
         await questions.refresh()
 
     advice = "A query computes private statistics of a table in the vehicles, without a job."
     with card("", "card-flush"):
-        read, offered = view.api.reader(routes.list_questions()), actions(view, refresh)
+        read, offered = view.api.reader(routes.list_queries()), actions(view, refresh)
         questions = List(
             view,
             "Queries",
@@ -265,10 +265,10 @@ async def build(view: View) -> None:
 async def build_one(view: View) -> None:
     """Make a question's page."""
     name = view.path["name"]
-    await view.api.send(routes.show_question(name))  # An unknown one gets the usual page.
+    await view.api.send(routes.show_query(name))  # An unknown one gets the usual page.
 
     async def refresh() -> None:
-        question = await view.api.send(routes.show_question(name))
+        question = await view.api.send(routes.show_query(name))
         orders.show(question, key=question.state)
         content.show(question)
 
@@ -277,11 +277,11 @@ async def build_one(view: View) -> None:
         orders = Region[QuestionShown](
             lambda shown: buttons(actions(view, refresh), shown, name), "row"
         )
-    content = Region(_question, "stack")
+    content = Region(_query, "stack")
     await view.live(refresh)
 
 
-def _question(question: QuestionShown) -> None:
+def _query(question: QuestionShown) -> None:
     state = question.state
     if question.problem:
         title = "There is no result." if state == "failed" else "The key holder is not responding."

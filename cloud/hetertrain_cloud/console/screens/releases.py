@@ -195,7 +195,7 @@ async def build(view: View) -> None:
 SCREEN = Screen("/releases", "Releases", build, "releases:read", "Releases", "Releases")
 
 
-async def take_back(view: View, changed: Callable[[], Awaitable[object]], name: str) -> None:
+async def roll_back(view: View, changed: Callable[[], Awaitable[object]], name: str) -> None:
     """Ask for a reason, and roll a release back."""
     fallback = (await view.api.send(routes.show_release(name))).fallback
     with Dialog(view, f"Roll back {name}?") as dialog:
@@ -205,7 +205,7 @@ async def take_back(view: View, changed: Callable[[], Awaitable[object]], name: 
         reason = Field("Reason", required=True)
 
     async def do() -> None:
-        request = routes.take_back_release(name, body={"reason": str(reason.value)})
+        request = routes.roll_back_release(name, body={"reason": str(reason.value)})
         if await forms.send(view, {"reason": reason}, request) is not None:
             dialog.close()
             await changed()
@@ -225,7 +225,7 @@ def show_actions(
         button("Approve", lambda: view.order(request, f"{name} is rolling out.", changed))
     # Rolling back a replaced release only takes a fallback away, so that is no remedy to offer.
     with Menu(f"More: {name}") if release_text.is_replaced(release) else nullcontext():
-        button("Roll back", partial(take_back, view, changed, name), "button-bad")
+        button("Roll back", partial(roll_back, view, changed, name), "button-bad")
 
 
 def show_news(view: View, release: ReleaseStory) -> None:
@@ -262,7 +262,7 @@ def show_news(view: View, release: ReleaseStory) -> None:
             text = "They have no other model whose outputs the rule could compare."
         callout(f"{who} the release unchecked.", text, "warning")
     _show_left_behind(view, release)
-    show_field_news(view, release)
+    show_production_news(view, release)
 
 
 def _show_left_behind(view: View, release: ReleaseStory) -> None:
@@ -294,7 +294,7 @@ def _alert(view: View, subject: str, text: str, advice: str, remedy: Remedy | No
     alert_box(view, first_sentence(text), Details(subject, text, advice), remedy)
 
 
-def show_field_news(view: View, release: ReleaseStory) -> None:
+def show_production_news(view: View, release: ReleaseStory) -> None:
     """Say if a release has degraded, has outliers, or stays although vehicles have failed it."""
     field = release.field
     terms = release.job, release.labels, release.eligible_labels
@@ -408,9 +408,9 @@ async def build_one(view: View) -> None:
     news = Region[ReleaseStory](partial(show_news, view), "stack")
     rollout = RolloutCard()
     if release.state == Phase.COMPLETE:  # What is live comes first.
-        field, compared = production_card.FieldCard(view), Region(show_comparisons, "stack")
+        field, compared = production_card.ProductionCard(view), Region(show_comparisons, "stack")
     else:
-        compared, field = Region(show_comparisons, "stack"), production_card.FieldCard(view)
+        compared, field = Region(show_comparisons, "stack"), production_card.ProductionCard(view)
     warnings = Region(show_warnings, "stack")
     with card("Vehicles", "card-flush"):
         vehicles = List(

@@ -12,7 +12,7 @@ from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.cards.alert_box import Remedy
 from hetertrain_cloud.console.screens.jobs import order_job
-from hetertrain_cloud.console.screens.releases import take_back
+from hetertrain_cloud.console.screens.releases import roll_back
 from hetertrain_cloud.console.screens.versions import VersionActions
 from hetertrain_cloud.console.view import View, to
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE
@@ -98,7 +98,7 @@ def remedy_of(view: View, alert: AlertShown, changed: Changed) -> Remedy | None:
     if code == "job_failed" and view.may("jobs:write"):
         return Remedy("Start again", partial(order_job, view, "start", name, changed))
     if code == "release_returned" and view.may("releases:rollback"):
-        return Remedy("Roll back", partial(take_back, view, changed, name))
+        return Remedy("Roll back", partial(roll_back, view, changed, name))
     if code in PAGES and view.may(PAGES[code][1]):
         return Remedy(PAGES[code][0], place(alert)[0])
     return None

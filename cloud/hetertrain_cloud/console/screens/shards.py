@@ -23,7 +23,7 @@ COLUMNS: Columns[CellShown] = (
 )
 
 
-def cell_list(view: View) -> List[CellShown]:
+def shard_list(view: View) -> List[CellShown]:
     """Show the shards."""
 
     def ask(word: str, text: str, cell: CellShown, route: Route[object]) -> None:
@@ -34,17 +34,17 @@ def cell_list(view: View) -> List[CellShown]:
         text = "Its vehicles move to other shards, and it forwards its backlog to the cloud."
         if cell.is_depot:
             text = "It accepts no more updates, and forwards its backlog to the cloud."
-        ask("Drain", text, cell, routes.drain_cell)
+        ask("Drain", text, cell, routes.drain_shard)
 
     def resume(cell: CellShown) -> None:
         text = "Its share of the vehicles returns to it."
         if cell.is_depot:
             text = "It accepts updates again."
-        ask("Resume", text, cell, routes.resume_cell)
+        ask("Resume", text, cell, routes.resume_shard)
 
     def remove(cell: CellShown) -> None:
         text = "Its gateways are decommissioned. If it is restarted, it enrols again."
-        ask("Remove", text, cell, routes.remove_cell)
+        ask("Remove", text, cell, routes.remove_shard)
 
     actions = [
         Action("Drain", drain, lambda cell: not cell.is_to_drain and cell.state != "drained"),
@@ -55,7 +55,7 @@ def cell_list(view: View) -> List[CellShown]:
         cells = List(
             view,
             "Shards",
-            view.api.reader(routes.list_cells()),
+            view.api.reader(routes.list_shards()),
             COLUMNS,
             actions if view.may("nodes:write") else [],
             key=lambda each: each.name,

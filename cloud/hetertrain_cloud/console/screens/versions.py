@@ -168,9 +168,7 @@ class VersionActions:
 
     async def _keep(self, version: VersionShown) -> None:
         done = f"The model of version {version.version:,} is kept permanently."
-        await self._view.order(
-            routes.promote_version(self._job, version.version), done, self._changed
-        )
+        await self._view.order(routes.keep_version(self._job, version.version), done, self._changed)
 
     async def roll_back(self, number: int, caution: str = "") -> None:
         """Ask whether to roll back to a version, with a ``caution`` in the question, and do so."""
@@ -247,7 +245,7 @@ def by_weight(contributions: Sequence[Contribution]) -> list[Contribution]:
     return sorted(contributions, key=lambda c: (-(c.share or 0), c.lag, c.node, c.seq))
 
 
-def share_by_lag(contributions: Sequence[Contribution]) -> dict[str, float]:
+def share_by_staleness(contributions: Sequence[Contribution]) -> dict[str, float]:
     """Return how much of a version came with which lag, in percent; empty: that is not known."""
     shares: dict[int, float] = defaultdict(int)
     for each in contributions:
@@ -441,7 +439,7 @@ async def build_one(view: View) -> None:
             facts(origin(name, version))
         with card("Share by staleness"):
             plot = Plot(("Not known", "Nothing was merged, or its weights were not recorded."))
-            by_lag = share_by_lag(contributions)
+            by_lag = share_by_staleness(contributions)
             shown = bars(by_lag, "versions behind", "percent of the version") if by_lag else {}
             plot.draw("share of the version by staleness", shown)
 

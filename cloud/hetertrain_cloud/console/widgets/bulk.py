@@ -21,7 +21,7 @@ BATCH = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class BulkAction:
     """Something that can be done to nodes: its name, and what to know before."""
 
     label: str
@@ -32,13 +32,13 @@ class Order:
 
 
 ORDERS = {
-    "approve": Order("Approve"),
-    "revoke": Order(
+    "approve": BulkAction("Approve"),
+    "revoke": BulkAction(
         "Revoke",
         "They lose all access immediately. Use this for stolen or compromised nodes.",
         "revoke",
     ),
-    "decommission": Order("Decommission", "They leave the fleet permanently.", "decommission"),
+    "decommission": BulkAction("Decommission", "They leave the fleet permanently.", "decommission"),
 }
 """By the API's names of actions."""
 

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.alerts.catalogue import Alert, raised
 from hetertrain_cloud.control.db.problems import some_names, time_text
-from hetertrain_cloud.control.db.tables import Claim, Token, User
+from hetertrain_cloud.control.db.tables import EnrolmentToken, Token, User
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.system import Severity
 from hetertrain_core.protocol.messages import GATEWAY_ROLE
@@ -28,13 +28,17 @@ CLAIM_LEFT = 0.25
 
 def check(transaction: Transaction, now: datetime) -> Iterator[Alert]:
     """Yield the alerts about claims and API tokens."""
-    yield from _claims(transaction, now)
+    yield from _enrolment_tokens(transaction, now)
     yield from _standing_secrets(transaction, now)
 
 
-def _claims(transaction: Transaction, now: datetime) -> Iterator[Alert]:
-    query = select(Claim).where(Claim.uses == 0, Claim.revoked_at.is_(None))
-    query = query.where(Claim.expires_at > now, Claim.expires_at < now + CLAIM_EXPIRY)
+def _enrolment_tokens(transaction: Transaction, now: datetime) -> Iterator[Alert]:
+    query = select(EnrolmentToken).where(
+        EnrolmentToken.uses == 0, EnrolmentToken.revoked_at.is_(None)
+    )
+    query = query.where(
+        EnrolmentToken.expires_at > now, EnrolmentToken.expires_at < now + CLAIM_EXPIRY
+    )
     for claim in (each for each in transaction.scalars(query) if is_ending(each, now)):
         whom = claim.node or ("gateways" if claim.role == GATEWAY_ROLE else "vehicles")
         labels = ", ".join(f"{key}={value}" for key, value in claim.labels.items())
@@ -43,7 +47,7 @@ def _claims(transaction: Transaction, now: datetime) -> Iterator[Alert]:
         yield raised("claim_expiring", text, name=claim.id)
 
 
-def is_ending(claim: Claim, now: datetime) -> bool:
+def is_ending(claim: EnrolmentToken, now: datetime) -> bool:
     """Tell whether little is left of a claim's life."""
     left = claim.expires_at - now
     return left <= min(CLAIM_EXPIRY, CLAIM_LEFT * (claim.expires_at - claim.created_at))
@@ -61,9 +65,13 @@ def _standing_secrets(transaction: Transaction, now: datetime) -> Iterator[Alert
         if (is_standing or is_cut_short) and token.expires_at < soon:
             text = f"The API token {token.id} expires at {time_text(token.expires_at)}."
             yield raised("token_expiring", text, name=token.id)
-    claims = select(Claim).where(Claim.revoked_at.is_(None), Claim.expires_at > now)
-    claims = claims.where(Claim.node.is_(None), Claim.uses < Claim.uses_max)
-    found = transaction.scalars(claims.order_by(Claim.expires_at))
+    claims = select(EnrolmentToken).where(
+        EnrolmentToken.revoked_at.is_(None), EnrolmentToken.expires_at > now
+    )
+    claims = claims.where(
+        EnrolmentToken.node.is_(None), EnrolmentToken.uses < EnrolmentToken.uses_max
+    )
+    found = transaction.scalars(claims.order_by(EnrolmentToken.expires_at))
     for claim in {(c.role, frozenset(c.labels.items())): c for c in found}.values():
         if claim.uses and claim.created_at + STANDING < claim.expires_at < soon:
             text = (

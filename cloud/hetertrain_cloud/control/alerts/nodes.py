@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain_cloud.control import shards as cells
 from hetertrain_cloud.control.alerts.catalogue import Alert, raised
 from hetertrain_cloud.control.db.problems import some_names
-from hetertrain_cloud.control.db.tables import Cell, Node
+from hetertrain_cloud.control.db.tables import Node, Shard
 from hetertrain_cloud.control.nodes.enrolment import vehicles_sharing_keys
 from hetertrain_cloud.control.nodes.events import OFFLINE
 from hetertrain_cloud.control.nodes.fleet import Counts, NodeFilter
@@ -36,7 +36,7 @@ def check(
 ) -> Iterator[Alert]:
     """Yield the alerts about nodes and cells."""
     yield from _nodes(plane, transaction, counts, now)
-    yield from _cells(transaction, now)
+    yield from _shards(transaction, now)
     for gateway, num in sorted(plane.live.omitted().items()):
         text = f"The report of gateway {gateway} lacks {many(num, 'vehicle')}."
         yield raised("vehicles_unreported", text, name=gateway)
@@ -57,7 +57,7 @@ def _nodes(
     is_expiring = (Node.state == "active") & (Node.expires_at < now + EXPIRING)
     is_outdated = (Node.state == "active") & Node.software.in_(OUTDATED)
     is_gateway = Node.role == GATEWAY_ROLE
-    shards = transaction.scalars(select(Cell)).all()
+    shards = transaction.scalars(select(Shard)).all()
     of_depots = [each.name for each in shards if each.is_depot]
     in_shards = {each.name for each in shards}
     # Without the broker, every gateway is silent.
@@ -134,9 +134,9 @@ def _nodes(
             yield raised(code, text, name=name, severity="info" if are_parked else None)
 
 
-def _cells(transaction: Transaction, now: datetime) -> Iterator[Alert]:
+def _shards(transaction: Transaction, now: datetime) -> Iterator[Alert]:
     """Find cells that fell silent while they served, or that ended a drain with a backlog."""
-    silent = select(Cell).where(~Cell.is_depot, Cell.seen_at < now - cells.LOST)
+    silent = select(Shard).where(~Shard.is_depot, Shard.seen_at < now - cells.LOST)
     for cell in transaction.scalars(silent):
         backlog = cells.total(cell, "backlog_updates")
         if cell.state == "lost" or (cell.state == "drained" and backlog):

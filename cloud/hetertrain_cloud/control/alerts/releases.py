@@ -31,7 +31,7 @@ def check(transaction: Transaction, states: Iterable[NodeState], now: datetime) 
     """Yield the alerts about releases; ``states`` are the vehicles' last heartbeats."""
     heard = heard_from(transaction, states)
     yield from _releases(transaction, heard, now)
-    yield from _in_the_field(transaction, heard)
+    yield from _in_production(transaction, heard)
     for code, name, text in _rollouts(transaction, heard.ahead, now):
         yield raised(code, text, name=name)
 
@@ -43,7 +43,7 @@ def _retraining(transaction: Transaction, name: str) -> str:
     return f"Its job is not running: run `hetertrain job start {name}`, wait for a better version"
 
 
-def _in_the_field(transaction: Transaction, heard: Heard) -> Iterator[Alert]:
+def _in_production(transaction: Transaction, heard: Heard) -> Iterator[Alert]:
     for name, job, status in production_error.watched(transaction):
         row = transaction.get_one(Release, name)
         if status.decayed_at is not None:

@@ -13,7 +13,7 @@ from pydantic import Field, StringConstraints
 from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
 from hetertrain_cloud.control.api.limits import caller_network, limited, limiter_of
 from hetertrain_cloud.control.db.pages import listed
-from hetertrain_cloud.control.db.tables import Claim
+from hetertrain_cloud.control.db.tables import EnrolmentToken
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.nodes.enrolment import NewClaim
 from hetertrain_cloud.control.operations import admission
@@ -84,7 +84,7 @@ async def show_broker(plane: Plane) -> BrokerShown:
 
 
 @router.get("/claims", dependencies=[needs("claims:read")])
-def list_claims(
+def list_enrolment_tokens(
     plane: Plane,
     is_usable: Annotated[
         bool | None,
@@ -94,32 +94,32 @@ def list_claims(
     cursor: NameCursor = None,
 ) -> Page[ClaimShown]:
     """List enrolment tokens, newest first."""
-    query = enrolment.claims_query(cursor, plane.now(), is_usable=is_usable)
+    query = enrolment.select_enrolment_tokens(cursor, plane.now(), is_usable=is_usable)
     return listed(plane.database, query, limit, "id", ClaimShown)
 
 
 @router.post("/claims", status_code=201, dependencies=[needs("claims:write")])
-def create_claim(body: NewClaim, caller: Caller, plane: Plane) -> ClaimMade:
+def create_enrolment_token(body: NewClaim, caller: Caller, plane: Plane) -> ClaimMade:
     """Create an enrolment token. A vehicle also needs the fleet key's fingerprint, which the cloud
     never supplies: `hetertrain publisher fingerprint` prints it on a publisher's machine.
     """
     with plane.change(caller.name) as change:
-        claim, secret = enrolment.create_claim(change, body, plane.authority)
+        claim, secret = enrolment.create_enrolment_token(change, body, plane.authority)
     advice = FINGERPRINT_NEEDED if body.role == "vehicle" else None
     return ClaimMade(claim=ClaimShown.of(claim), secret=secret, fleet_key_advice=advice)
 
 
 @router.get("/claims/{identifier}", dependencies=[needs("claims:read")])
-def show_claim(identifier: ClaimId, plane: Plane) -> ClaimShown:
+def show_enrolment_token(identifier: ClaimId, plane: Plane) -> ClaimShown:
     """Show an enrolment token."""
-    return ClaimShown.of(plane.database.find(Claim, identifier))
+    return ClaimShown.of(plane.database.find(EnrolmentToken, identifier))
 
 
 @router.delete("/claims/{identifier}", status_code=204, dependencies=[needs("claims:write")])
-def revoke_claim(identifier: ClaimId, caller: Caller, plane: Plane) -> None:
+def revoke_enrolment_token(identifier: ClaimId, caller: Caller, plane: Plane) -> None:
     """Revoke an enrolment token. Nodes that have enrolled with it stay enrolled."""
     with plane.change(caller.name) as change:
-        enrolment.revoke_claim(change, identifier)
+        enrolment.revoke_enrolment_token(change, identifier)
 
 
 @router.post(

@@ -14,6 +14,6 @@ router = APIRouter(prefix="/api/v1", tags=["releases"])
 
 
 @router.get("/releases/{name}/field", dependencies=READ)
-def list_field_errors(name: ReleaseName, plane: Plane) -> Page[FieldSampleShown]:
+def list_production_errors(name: ReleaseName, plane: Plane) -> Page[FieldSampleShown]:
     """List a release's production error over time, oldest first. Old samples are thinned."""
-    return Page(items=release_view.field_samples(plane.database, name), next_cursor=None)
+    return Page(items=release_view.production_samples(plane.database, name), next_cursor=None)

@@ -10,7 +10,7 @@ from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, P
 from hetertrain_cloud.control.api.jobs import JobName
 from hetertrain_cloud.control.api.versions import VersionNumber
 from hetertrain_cloud.control.db.pages import listed, newest_first
-from hetertrain_cloud.control.db.query_tables import Question
+from hetertrain_cloud.control.db.query_tables import QueryRow
 from hetertrain_cloud.control.queries import rules
 from hetertrain_cloud.control.queries.evaluations import NewEvaluation, subject_named
 from hetertrain_cloud.control.queries.rules import NewQuestion
@@ -38,7 +38,7 @@ READ, WRITE = [needs("jobs:read")], [needs("jobs:write")]
 QueryName = Annotated[Name, Path(description="the query's name")]
 
 
-def _asked(question: Question) -> dict[str, object]:
+def _asked(question: QueryRow) -> dict[str, object]:
     """Return the fields that are not stored as they are shown."""
     definition, terms = question.definition, Terms.decode(question.terms)
     found: dict[str, object] = {
@@ -61,7 +61,7 @@ def _asked(question: Question) -> dict[str, object]:
     }
 
 
-def _evaluation(question: Question, definition: Evaluation, terms: Terms) -> EvaluationAsked:
+def _evaluation(question: QueryRow, definition: Evaluation, terms: Terms) -> EvaluationAsked:
     return EvaluationAsked.of(
         definition,
         has_noise=terms.noise_multiplier > 0,
@@ -71,14 +71,14 @@ def _evaluation(question: Question, definition: Evaluation, terms: Terms) -> Eva
     )
 
 
-def _listed(question: Question) -> QuestionListed:
+def _listed(question: QueryRow) -> QuestionListed:
     asked = _asked(question).items()
     return QuestionListed.of(
         question, **{n: v for n, v in asked if n in QuestionListed.model_fields}
     )
 
 
-def _shown(question: Question) -> QuestionShown:
+def _shown(question: QueryRow) -> QuestionShown:
     asked = _asked(question)
     columns = () if asked["evaluation"] else question.result or ()
     result = [ColumnFigures.model_validate(each) for each in columns]
@@ -107,7 +107,7 @@ def create_evaluation(
 
 
 @router.post("/question-previews", dependencies=WRITE)
-def preview_question(body: NewQuestion, plane: Plane) -> QuestionPreview:
+def preview_query(body: NewQuestion, plane: Plane) -> QuestionPreview:
     """Preview a query's cost and expected errors. No vehicle is asked."""
     with plane.database.read() as transaction:
         question = rules.draft(transaction, body, plane.key_holders).question
@@ -115,27 +115,27 @@ def preview_question(body: NewQuestion, plane: Plane) -> QuestionPreview:
 
 
 @router.post("/questions", status_code=201, dependencies=WRITE)
-def create_question(body: NewQuestion, caller: Caller, plane: Plane) -> QuestionShown:
+def create_query(body: NewQuestion, caller: Caller, plane: Plane) -> QuestionShown:
     """Query the fleet's tables. Each vehicle that answers spends ε permanently."""
     return _shown(rules.ask(plane.stores, plane.key_holders, caller.name, body))
 
 
 @router.get("/questions", dependencies=READ)
-def list_questions(
+def list_queries(
     plane: Plane, limit: Limit = 50, cursor: NameCursor = None
 ) -> Page[QuestionListed]:
     """List queries, newest first."""
-    return listed(plane.database, newest_first(Question, cursor), limit, "name", _listed)
+    return listed(plane.database, newest_first(QueryRow, cursor), limit, "name", _listed)
 
 
 @router.get("/questions/{name}", dependencies=READ)
-def show_question(name: QueryName, plane: Plane) -> QuestionShown:
+def show_query(name: QueryName, plane: Plane) -> QuestionShown:
     """Show a query's progress or result."""
-    return _shown(plane.database.find(Question, name))
+    return _shown(plane.database.find(QueryRow, name))
 
 
 @router.post("/questions/{name}/close", dependencies=WRITE)
-def close_question(name: QueryName, caller: Caller, plane: Plane) -> QuestionShown:
+def close_query(name: QueryName, caller: Caller, plane: Plane) -> QuestionShown:
     """Close a query, and compute its result from the answers so far."""
     with plane.change(caller.name) as change:
         question = rules.close(change, name)
@@ -143,7 +143,7 @@ def close_question(name: QueryName, caller: Caller, plane: Plane) -> QuestionSho
 
 
 @router.post("/questions/{name}/cancel", dependencies=WRITE)
-def cancel_question(name: QueryName, caller: Caller, plane: Plane) -> QuestionShown:
+def cancel_query(name: QueryName, caller: Caller, plane: Plane) -> QuestionShown:
     """Cancel a query without a result; vehicles that have answered get no ε back."""
     with plane.change(caller.name) as change:
         question = rules.cancel(change, name)
@@ -151,7 +151,7 @@ def cancel_question(name: QueryName, caller: Caller, plane: Plane) -> QuestionSh
 
 
 @router.delete("/questions/{name}", status_code=204, dependencies=WRITE)
-def delete_question(name: QueryName, caller: Caller, plane: Plane) -> None:
+def delete_query(name: QueryName, caller: Caller, plane: Plane) -> None:
     """Delete a query that has ended, and its result."""
     with plane.change(caller.name) as change:
         rules.remove(change, name)

@@ -170,18 +170,18 @@ def approve_release(name: ReleaseName, caller: Caller, plane: Plane) -> ReleaseS
 
 
 @router.post("/releases/{name}/take-back", dependencies=[needs("releases:rollback")])
-def take_back_release(
+def roll_back_release(
     name: ReleaseName, body: WhyBack, caller: Caller, plane: Plane
 ) -> ReleaseStory:
     """Roll a release back. Its ``fallback`` shows beforehand what its vehicles will then run."""
 
-    def take_back(change: Change) -> Release:
+    def roll_back(change: Change) -> Release:
         release = change.find(Release, name)
-        rules.take_back(change, release, f"{caller.name}: {body.reason}")
+        rules.roll_back(change, release, f"{caller.name}: {body.reason}")
         shadows.keep(change.transaction, release)
         return release
 
-    return _story(plane, plane.stores.change_urgently(caller.name, take_back))
+    return _story(plane, plane.stores.change_urgently(caller.name, roll_back))
 
 
 @router.put("/publishers", status_code=204, dependencies=WRITE)

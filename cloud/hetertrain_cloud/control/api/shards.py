@@ -11,7 +11,7 @@ from hetertrain_cloud.control import shards
 from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
 from hetertrain_cloud.control.api.limits import limited
 from hetertrain_cloud.control.db.pages import by_name, listed
-from hetertrain_cloud.control.db.tables import Cell
+from hetertrain_cloud.control.db.tables import Shard
 from hetertrain_cloud.control.operations import shards as operations
 from hetertrain_cloud.schemas.fields import Body, Name
 from hetertrain_cloud.schemas.fleet import CellShown
@@ -51,20 +51,20 @@ def show_time(plane: Plane) -> CloudTime:
 
 
 @router.get("/cells", dependencies=READ)
-def list_cells(plane: Plane, limit: Limit = 50, cursor: NameCursor = None) -> Page[CellShown]:
+def list_shards(plane: Plane, limit: Limit = 50, cursor: NameCursor = None) -> Page[CellShown]:
     """List a data centre's shards, by name."""
-    query = by_name(Cell, cursor)
+    query = by_name(Shard, cursor)
     return listed(plane.database, query, limit, "name", operations.describer(plane))
 
 
 @router.get("/cells/{name}", dependencies=READ)
-def show_cell(name: ShardName, plane: Plane) -> CellShown:
+def show_shard(name: ShardName, plane: Plane) -> CellShown:
     """Show a shard."""
-    return operations.describer(plane)(plane.database.find(Cell, name))
+    return operations.describer(plane)(plane.database.find(Shard, name))
 
 
 @router.post("/cells/{name}/drain", dependencies=WRITE)
-def drain_cell(name: ShardName, caller: Caller, plane: Plane) -> CellShown:
+def drain_shard(name: ShardName, caller: Caller, plane: Plane) -> CellShown:
     """Drain a shard until it is resumed: move its vehicles, and forward its backlog."""
     with plane.change(caller.name) as change:
         cell = shards.order_drain(change, name, is_to_drain=True)
@@ -72,7 +72,7 @@ def drain_cell(name: ShardName, caller: Caller, plane: Plane) -> CellShown:
 
 
 @router.post("/cells/{name}/resume", dependencies=WRITE)
-def resume_cell(name: ShardName, caller: Caller, plane: Plane) -> CellShown:
+def resume_shard(name: ShardName, caller: Caller, plane: Plane) -> CellShown:
     """Return a drained shard to service."""
     with plane.change(caller.name) as change:
         cell = shards.order_drain(change, name, is_to_drain=False)
@@ -80,7 +80,7 @@ def resume_cell(name: ShardName, caller: Caller, plane: Plane) -> CellShown:
 
 
 @router.delete("/cells/{name}", status_code=204, dependencies=WRITE)
-def remove_cell(
+def remove_shard(
     name: ShardName,
     caller: Caller,
     plane: Plane,

@@ -213,9 +213,7 @@ def download_model(name: JobName, version: VersionNumber, plane: Plane) -> FileR
 
 
 @router.post("/jobs/{name}/versions/{version}/promote", dependencies=WRITE)
-def promote_version(
-    name: JobName, version: VersionNumber, caller: Caller, plane: Plane
-) -> JobShown:
+def keep_version(name: JobName, version: VersionNumber, caller: Caller, plane: Plane) -> JobShown:
     """Keep a version's model permanently."""
     return job_shown(plane, versions.keep(plane.stores, caller.name, name, version))
 

@@ -95,7 +95,7 @@ def cloud_acl(fleet: FleetRights | None) -> str:
     return _render(fleet, users)
 
 
-def cell_acl(fleet: FleetRights, gateways: Collection[str]) -> str:
+def shard_acl(fleet: FleetRights, gateways: Collection[str]) -> str:
     """Return the ACL of the broker that these gateways share. Each serves its cell for the jobs
     that it has the labels for; a name that is no active gateway's gets no more than a vehicle.
     """

@@ -16,7 +16,7 @@ from sqlalchemy import delete, func, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.tables import BrokerGuest, Cell
+from hetertrain_cloud.control.db.tables import BrokerGuest, Shard
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.exchanges.shards import gateway_name
@@ -56,7 +56,7 @@ class Guests:
         present = self._live.presence(self._among(topics.CLOUD_CELL, direct))
         stayed = [seen.state.node for seen, is_on in present if seen and is_on and not seen.via]
         with self._database.read() as transaction:
-            shards = transaction.execute(select(Cell.name, Cell.is_listed, Cell.jobs)).all()
+            shards = transaction.execute(select(Shard.name, Shard.is_listed, Shard.jobs)).all()
             is_expired = BrokerGuest.expires_at <= now
             has_expired = transaction.scalar(select(BrokerGuest.node).where(is_expired).limit(1))
         self._keep(topics.CLOUD_CELL, stayed, now, GUEST_TIME)

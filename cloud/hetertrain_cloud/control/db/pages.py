@@ -8,9 +8,9 @@ from typing import Any
 from sqlalchemy import Select, and_, or_, select
 
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.query_tables import Question
+from hetertrain_cloud.control.db.query_tables import QueryRow
 from hetertrain_cloud.control.db.shared_tables import Supervisor
-from hetertrain_cloud.control.db.tables import Cell, Claim, Job, Node, Table, Token, User
+from hetertrain_cloud.control.db.tables import EnrolmentToken, Job, Node, Shard, Table, Token, User
 from hetertrain_cloud.schemas.fields import Body
 from hetertrain_cloud.schemas.pages import Page
 
@@ -38,7 +38,7 @@ def listed[R: Table, B: Body](
     return Page(items=[show(row) for row in page], next_cursor=next_cursor)
 
 
-def newest_first(table: type[Claim | Question | Token], cursor: str | None) -> Select[Any]:
+def newest_first(table: type[EnrolmentToken | QueryRow | Token], cursor: str | None) -> Select[Any]:
     """Select a table's rows, newest first, after the row whose primary key is ``cursor``."""
     (key,) = table.__mapper__.primary_key
     query = select(table).order_by(table.created_at.desc(), key.desc())
@@ -49,6 +49,6 @@ def newest_first(table: type[Claim | Question | Token], cursor: str | None) -> S
     return query.where(or_(table.created_at < at, is_same))
 
 
-def by_name(table: type[Cell | Job | Node | Supervisor | User], cursor: str | None) -> Select[Any]:
+def by_name(table: type[Shard | Job | Node | Supervisor | User], cursor: str | None) -> Select[Any]:
     """Select a table's rows by name, after the row whose name is ``cursor``."""
     return select(table).where(table.name > (cursor or "")).order_by(table.name)

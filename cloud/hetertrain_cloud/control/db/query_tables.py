@@ -14,10 +14,11 @@ from hetertrain_core.privacy.statistics import Definition, read_definition
 _NAME = String(NAME_CHARACTERS_MAX)
 
 
-class Question(Table):
+class QueryRow(Table):
     """A question, and in the end its result."""
 
     __tablename__ = "question"
+    NOUN = "question"
     AUDITED = ("state", "asked", "epsilon", "key_holder", "labels", "sampled", "answered")
 
     name: Mapped[str] = mapped_column(_NAME, primary_key=True)

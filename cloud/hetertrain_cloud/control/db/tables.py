@@ -102,11 +102,13 @@ class Table(DeclarativeBase):
 
     AUDITED: ClassVar[tuple[str, ...]] = ()
     """The columns that the audit trail shows."""
+    NOUN: ClassVar[str] = ""
+    """The word that stored audit entries and error codes have, if it is not the class's name."""
 
     @classmethod
     def noun(cls) -> str:
         """Return what problems and the audit trail call one of its rows."""
-        return cls.__name__.lower()
+        return cls.NOUN or cls.__name__.lower()
 
     def audited(self) -> Json:
         """Return what the audit trail shows of the row."""
@@ -198,10 +200,11 @@ class Token(Table):
     __table_args__ = (Index("ix_api_token_created_at_id", "created_at", "id"),)
 
 
-class Claim(Table):
+class EnrolmentToken(Table):
     """The right to enrol nodes of a role, with labels, for a time and a number of nodes."""
 
     __tablename__ = "claim"
+    NOUN = "claim"
     AUDITED = ("role", "node", "labels", "uses_max", "cell_hosts")
 
     id: Mapped[str] = mapped_column(String(16), primary_key=True)
@@ -303,10 +306,11 @@ class ForgottenNode(Table):
     erased_at: Mapped[datetime | None] = mapped_column(UtcTime, index=True)
 
 
-class Cell(Table):
+class Shard(Table):
     """A data centre's cell, as of its last check-in (``control.shards``)."""
 
     __tablename__ = "cell"
+    NOUN = "cell"
     AUDITED = ("host", "port")
 
     name: Mapped[str] = mapped_column(ForeignKey("node.name"), primary_key=True)
@@ -339,10 +343,11 @@ class Cell(Table):
     """Why a check-in was refused since the last accepted one; empty: none was."""
 
 
-class ListOfCells(Table):
+class ShardList(Table):
     """The newest list of cells, which whoever leads signs; one row."""
 
     __tablename__ = "cell_list"
+    NOUN = "listofcells"
 
     id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
     number: Mapped[int] = mapped_column(BigInteger)
@@ -563,10 +568,11 @@ class Release(Table):
         return self.frame is not None or self.shadow_frame is not None
 
 
-class FieldSample(Table):
+class ProductionSample(Table):
     """A release's recent error at one time (``releases.production_error``). It names no vehicle."""
 
     __tablename__ = "field_sample"
+    NOUN = "fieldsample"
 
     release: Mapped[str] = mapped_column(ForeignKey("model_release.name"), primary_key=True)
     at: Mapped[datetime] = mapped_column(UtcTime, primary_key=True)

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.jobs.headline import job_headline
-from hetertrain_cloud.control.releases.released_versions import in_use_of, releases_of, taken_back
+from hetertrain_cloud.control.releases.released_versions import in_use_of, releases_of, rolled_back
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.schemas.evaluations import ComparedShown, ComparisonShown, DriftShown
 from hetertrain_cloud.store.records.code_record import code_at
@@ -71,7 +71,7 @@ def standings_of(stores: Stores, job: Job, *, is_diverging: bool) -> Standings |
     # What vehicles run matters most, and then what they would get. A replaced model does not.
     relevant = (comparison.of(version) for version in (*names, best))
     if model := next((each for each in relevant if each and each.has_drifted), None):
-        is_taken_back = best in taken_back(releases)
+        is_taken_back = best in rolled_back(releases)
         drift = _drift(
             job,
             headline.name,

@@ -16,7 +16,7 @@ from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import ForgottenNode, Job, Node
-from hetertrain_cloud.control.jobs.jobs import promote
+from hetertrain_cloud.control.jobs.jobs import keep_version
 from hetertrain_cloud.control.jobs.models import kept, model_file
 from hetertrain_cloud.control.nodes.enrolment import CERTIFICATE_LIFETIME
 from hetertrain_cloud.control.nodes.share import STORED, Share
@@ -123,5 +123,5 @@ def leave_out(stores: Stores, actor: str, name: str, nodes: Collection[str]) -> 
         model_file(stores.models(name), version, is_promoted=True)
     with stores.change(actor) as change:
         for version in versions:
-            promote(change, name, version)
+            keep_version(change, name, version)
         return exclude(change, name, sound)

@@ -262,7 +262,7 @@ def end_rollback(change: Change, name: str, version: int, failure: str) -> None:
         change.note("version_rollback_failed", job, after=after)
 
 
-def promote(change: Change, name: str, version: int) -> Job:
+def keep_version(change: Change, name: str, version: int) -> Job:
     """Note that a version is one to keep.
 
     Raises:

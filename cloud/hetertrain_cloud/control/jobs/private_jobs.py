@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from hetertrain._task.private import Suitability
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
-from hetertrain_cloud.control.db.tables import Cell, Job, Node
+from hetertrain_cloud.control.db.tables import Job, Node, Shard
 from hetertrain_cloud.control.nodes.fleet import Census
 from hetertrain_cloud.key_holder.key_holders import OWN, KeyHolders
 from hetertrain_cloud.key_holder.noise import check_sampler
@@ -195,7 +195,7 @@ def _schedule_warnings(privacy: PrivacyOptions, num_eligible: int, days: float |
 
 def depot_warnings(transaction: Session, job: Job) -> list[str]:
     """Warn that a private job may never hear the vehicles behind the fleet's depots."""
-    depots = select(Cell.name).where(Cell.is_depot).limit(1)
+    depots = select(Shard.name).where(Shard.is_depot).limit(1)
     if job.specification.get("privacy") is None or transaction.scalar(depots) is None:
         return []
     return [

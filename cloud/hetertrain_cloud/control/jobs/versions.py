@@ -25,7 +25,7 @@ def keep(stores: Stores, actor: str, name: str, version: int) -> Job:
     """
     require_model(stores, name, version, is_promoted=True)
     with stores.change(actor) as change:
-        return rules.promote(change, name, version)
+        return rules.keep_version(change, name, version)
 
 
 def roll_back(stores: Stores, actor: str, name: str, version: int) -> Job:

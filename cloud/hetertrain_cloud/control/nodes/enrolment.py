@@ -37,11 +37,11 @@ from hetertrain_cloud.control.db.pages import newest_first
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, time_text
 from hetertrain_cloud.control.db.tables import (
     AuditEntry,
-    Cell,
     Certificate,
-    Claim,
+    EnrolmentToken,
     ForgottenNode,
     Node,
+    Shard,
 )
 from hetertrain_cloud.schemas.fields import Body, CellHost, Labels, Name, Role
 from hetertrain_core.base.errors import CredentialError
@@ -83,7 +83,7 @@ class NewClaim(Body):
     )
 
     @model_validator(mode="after")
-    def _check_cell_hosts(self) -> Self:
+    def _check_shard_hosts(self) -> Self:
         if self.cell_hosts and self.role != GATEWAY_ROLE:
             raise ValueError(f"cell_hosts is for the role {GATEWAY_ROLE}")
         for host in self.cell_hosts or ():
@@ -100,20 +100,22 @@ class Enrolled(NamedTuple):
     """False: the request was a repeated one, and the answer is the one from before."""
 
 
-def create_claim(change: Change, wanted: NewClaim, authority: Authority) -> tuple[Claim, str]:
+def create_enrolment_token(
+    change: Change, wanted: NewClaim, authority: Authority
+) -> tuple[EnrolmentToken, str]:
     """Make a claim; return it and its text, which is shown only now.
 
     The text ends with the fingerprint of our authority, so that a node that has nothing but the
     claim knows whom it talks to.
     """
     secret = secrets.token_urlsafe(24)
-    claim = Claim(
+    claim = EnrolmentToken(
         id=secrets.token_hex(8),
         digest=digest_of(secret),
         role=wanted.role,
         node=wanted.node,
         labels=wanted.labels,
-        cell_hosts=wanted.cell_hosts or _hosts_of_cell(change, wanted),
+        cell_hosts=wanted.cell_hosts or _hosts_of_shard(change, wanted),
         uses_max=wanted.uses,
         uses=0,
         needs_approval=wanted.needs_approval,
@@ -125,21 +127,21 @@ def create_claim(change: Change, wanted: NewClaim, authority: Authority) -> tupl
     return claim, f"{CLAIM_PREFIX}.{claim.id}.{secret}.{authority.fingerprint()}"
 
 
-def _hosts_of_cell(change: Change, wanted: NewClaim) -> list[str] | None:
+def _hosts_of_shard(change: Change, wanted: NewClaim) -> list[str] | None:
     """Return the host of the cell that a claim is for, which its new hardware needs."""
     if wanted.node is None or wanted.role != GATEWAY_ROLE:
         return None
-    cell = change.transaction.get(Cell, wanted.node)
+    cell = change.transaction.get(Shard, wanted.node)
     return None if cell is None else [cell.host]
 
 
-def revoke_claim(change: Change, identifier: str) -> None:
+def revoke_enrolment_token(change: Change, identifier: str) -> None:
     """Let nobody enrol with a claim any more.
 
     Raises:
         ProblemError: 404.
     """
-    claim = change.find(Claim, identifier)
+    claim = change.find(EnrolmentToken, identifier)
     if claim.revoked_at is None:
         claim.revoked_at = change.now
         change.note("claim_revoked", claim)
@@ -153,7 +155,7 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
             or the key is another node's; 422, the request is malformed.
     """
     name, public_key = _read(request_pem)
-    claim = _claim(change, claim_text)
+    claim = _token_of(change, claim_text)
     node = change.transaction.get(Node, name, with_for_update=True)
     digest = public_digest(public_key)
     is_repeat = node is not None and node.claim == claim.id and node.public_key == digest
@@ -162,17 +164,17 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
         if is_expired:
             _certify(change, authority, node)
         return Enrolled(node, is_expired)
-    _check_claim(claim, name, change.now)
+    _check_token(claim, name, change.now)
     if claim.role == GATEWAY_ROLE and reported_key_store(request_pem) == "tpm":
         text = "the enrolment token is for a gateway, whose key cannot be in a TPM"
         raise ProblemError(422, "request_invalid", text)
     if node is None and change.transaction.get(ForgottenNode, name) is not None:
         raise conflict("name_forgotten", f"{name} was forgotten: enrol under another name")
-    if node is not None and claim.node != name and not _is_cell_again(change, node, claim):
+    if node is not None and claim.node != name and not _is_shard_again(change, node, claim):
         text = f"there is already a node {name}: choose another name, or {_remedy(claim, name)}"
         raise conflict("node_exists", text)
     if node is not None:
-        _check_claim_is_newer(change, claim, name)
+        _check_token_is_newer(change, claim, name)
     if node is None or node.public_key != digest:  # Nodes that already share a key may keep it.
         _check_key_is_unused(change, digest)
     claim.uses += 1
@@ -191,17 +193,17 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
     return Enrolled(node, True)
 
 
-def _check_claim_is_newer(change: Change, claim: Claim, name: str) -> None:
+def _check_token_is_newer(change: Change, claim: EnrolmentToken, name: str) -> None:
     """Refuse a claim from before a node's revocation, such as one that shards share."""
     newest = select(func.coalesce(func.max(AuditEntry.number), 0))
-    created = newest.filter_by(kind=Claim.noun(), object=claim.id, action="claim_created")
+    created = newest.filter_by(kind=EnrolmentToken.noun(), object=claim.id, action="claim_created")
     revoked = newest.filter_by(kind=Node.noun(), object=name, action="node_revoked")
     if change.transaction.scalars(created).one() < change.transaction.scalars(revoked).one():
         text = f"{name} was revoked after this token was created: {_remedy(claim, name)}"
         raise ProblemError(403, "claim_revoked", text)
 
 
-def _remedy(claim: Claim, name: str) -> str:
+def _remedy(claim: EnrolmentToken, name: str) -> str:
     role = "gateway" if claim.role == GATEWAY_ROLE else claim.role
     command = f"hetertrain enrolment-token create --role {role} --node {name}"
     return f"create an enrolment token for it with `{command}`"
@@ -229,9 +231,9 @@ def vehicles_sharing_keys(transaction: Transaction) -> list[str]:
     return sorted(name for name, state, role in rows if state in ENROLLED and role != GATEWAY_ROLE)
 
 
-def _is_cell_again(change: Change, node: Node, claim: Claim) -> bool:
+def _is_shard_again(change: Change, node: Node, claim: EnrolmentToken) -> bool:
     """Tell whether a cell that was removed comes back: a StatefulSet uses its names again."""
-    before = change.transaction.get_one(Claim, node.claim)
+    before = change.transaction.get_one(EnrolmentToken, node.claim)
     return node.state == "decommissioned" and bool(before.cell_hosts and claim.cell_hosts)
 
 
@@ -240,7 +242,7 @@ def enrol_gateway(
 ) -> Node:
     """Make a node an active gateway with a cell's key and these labels."""
     node = change.transaction.get(Node, name, with_for_update=True)
-    claim = change.transaction.get_one(Claim, cell.claim)
+    claim = change.transaction.get_one(EnrolmentToken, cell.claim)
     if node is None:
         node = Node(name=name, enrolled_at=change.now)
         _begin(node, claim, cell.public_key, cell.request)
@@ -258,7 +260,7 @@ def enrol_gateway(
     return node
 
 
-def _begin(node: Node, claim: Claim, public_key: str, request_pem: str) -> None:
+def _begin(node: Node, claim: EnrolmentToken, public_key: str, request_pem: str) -> None:
     # A node that enrols again must not drop out of the jobs that its labels select.
     keeps_labels = node.role == claim.role and not claim.labels
     node.labels = dict(node.labels if keeps_labels else claim.labels)
@@ -329,12 +331,16 @@ def expel(change: Change, name: str, state: str, *, bars_name: bool = True) -> N
         ProblemError: 404.
     """
     # Claims are locked before their node, as in ``enrol``.
-    own = select(Claim).where(Claim.node == name, Claim.revoked_at.is_(None)).order_by(Claim.id)
+    own = (
+        select(EnrolmentToken)
+        .where(EnrolmentToken.node == name, EnrolmentToken.revoked_at.is_(None))
+        .order_by(EnrolmentToken.id)
+    )
     claims = change.transaction.scalars(own.with_for_update()).all() if bars_name else ()
     node = change.find(Node, name)
     for claim in claims:
         if claim.uses < claim.uses_max and change.now < claim.expires_at:
-            revoke_claim(change, claim.id)
+            revoke_enrolment_token(change, claim.id)
     if node.state != state:
         with change.to(node, f"node_{state}"):
             node.state, node.certificate, node.expires_at = state, None, None
@@ -421,11 +427,11 @@ def _read(request_pem: str) -> tuple[str, ec.EllipticCurvePublicKey]:
     return name, public_key
 
 
-def _claim(change: Change, text: str) -> Claim:
+def _token_of(change: Change, text: str) -> EnrolmentToken:
     parts = text.split(".")
     claim = None
     if len(parts) == 4 and parts[0] == CLAIM_PREFIX:
-        claim = change.transaction.get(Claim, parts[1], with_for_update=True)
+        claim = change.transaction.get(EnrolmentToken, parts[1], with_for_update=True)
     if claim is None or not hmac.compare_digest(claim.digest, digest_of(parts[2])):
         raise ProblemError(
             403, "claim_refused", "this enrolment token does not exist: create another one"
@@ -433,7 +439,7 @@ def _claim(change: Change, text: str) -> Claim:
     return claim
 
 
-def _check_claim(claim: Claim, name: str, now: datetime) -> None:
+def _check_token(claim: EnrolmentToken, name: str, now: datetime) -> None:
     reasons = (
         ("claim_revoked", "revoked", claim.revoked_at is not None),
         ("claim_expired", "expired", now >= claim.expires_at),
@@ -490,11 +496,13 @@ def _revoke_certificates(change: Change, node: Node) -> None:
     change.transaction.execute(query.values(revoked_at=change.now))
 
 
-def claims_query(cursor: str | None, now: datetime, *, is_usable: bool | None) -> Select[Claim]:
+def select_enrolment_tokens(
+    cursor: str | None, now: datetime, *, is_usable: bool | None
+) -> Select[EnrolmentToken]:
     """Select claims, newest first. A usable one is neither revoked nor expired nor used up."""
-    query = newest_first(Claim, cursor)
+    query = newest_first(EnrolmentToken, cursor)
     if is_usable is not None:
-        is_valid = and_(Claim.revoked_at.is_(None), Claim.expires_at > now)
-        usable = and_(is_valid, Claim.uses < Claim.uses_max)
+        is_valid = and_(EnrolmentToken.revoked_at.is_(None), EnrolmentToken.expires_at > now)
+        usable = and_(is_valid, EnrolmentToken.uses < EnrolmentToken.uses_max)
         query = query.where(usable if is_usable else not_(usable))
     return query

@@ -27,7 +27,7 @@ from sqlalchemy.orm import aliased
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.declaration import record_of
 from hetertrain_cloud.control.db.problems import ProblemError
-from hetertrain_cloud.control.db.tables import Cell, Job, Node
+from hetertrain_cloud.control.db.tables import Job, Node, Shard
 from hetertrain_cloud.control.nodes.events import LINK_CLOSED, OFFLINE
 from hetertrain_cloud.control.nodes.live import LiveFleet, Seen
 from hetertrain_cloud.control.nodes.share import Holders, count_shares
@@ -74,9 +74,9 @@ def _software() -> ColumnElement[str]:
 def is_shards_gateway() -> ColumnElement[bool]:
     """Return the condition that a node is a shard's gateway for one job: it has the shard's key."""
     shard = aliased(Node)
-    keys = select(shard.public_key).join(Cell, Cell.name == shard.name)
+    keys = select(shard.public_key).join(Shard, Shard.name == shard.name)
     has_key = (Node.role == GATEWAY_ROLE) & Node.public_key.in_(keys)
-    return has_key & Node.name.not_in(select(Cell.name))
+    return has_key & Node.name.not_in(select(Shard.name))
 
 
 class NodeFilter(BaseModel):

@@ -7,7 +7,7 @@ from collections import Counter
 from sqlalchemy import select
 
 from hetertrain_cloud.control.db.pages import by_name, page_of
-from hetertrain_cloud.control.db.tables import Cell, Node
+from hetertrain_cloud.control.db.tables import Node, Shard
 from hetertrain_cloud.control.nodes.fleet import Fleet, most
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.stores import Stores
@@ -26,7 +26,7 @@ def gateway_page(
     query = by_name(Node, cursor).where(Node.role == GATEWAY_ROLE)
     with stores.database.read() as transaction:
         rows = transaction.scalars(query.limit(limit + 1)).all()
-        depots = transaction.execute(select(Cell.name, Cell.jobs).where(Cell.is_depot)).all()
+        depots = transaction.execute(select(Shard.name, Shard.jobs).where(Shard.is_depot)).all()
     depot_of = {gateway_name(name, job): name for name, jobs in depots for job in (NO_JOB, *jobs)}
     gateways, next_cursor = page_of(rows, limit, lambda node: node.name)
     cells = fleet.census(stores.now()).total.cells

@@ -20,11 +20,11 @@ from hetertrain_cloud.control.coverage import tally
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.problems import conflict
-from hetertrain_cloud.control.db.query_tables import Addressee, Question
+from hetertrain_cloud.control.db.query_tables import Addressee, QueryRow
 from hetertrain_cloud.control.db.tables import (
     AuditEntry,
     BrokerGuest,
-    Claim,
+    EnrolmentToken,
     ForgottenNode,
     Job,
     Json,
@@ -71,8 +71,12 @@ def forget(change: Change, name: str) -> ForgottenNode:
     transaction.execute(delete(NodeEvent).where(NodeEvent.node == name))
     transaction.delete(node)
     transaction.flush()
-    is_own = (Claim.node == name) | ((Claim.id == node.claim) & (Claim.uses_max == 1))
-    transaction.execute(delete(Claim).where(is_own, Claim.id.not_in(select(Node.claim))))
+    is_own = (EnrolmentToken.node == name) | (
+        (EnrolmentToken.id == node.claim) & (EnrolmentToken.uses_max == 1)
+    )
+    transaction.execute(
+        delete(EnrolmentToken).where(is_own, EnrolmentToken.id.not_in(select(Node.claim)))
+    )
     erase_mentions(transaction, name)
     jobs = sorted(transaction.scalars(select(Job.name)))
     transaction.add(forgotten := ForgottenNode(name=name, requested_at=change.now, jobs=jobs))
@@ -134,7 +138,7 @@ def erase_mentions(transaction: Transaction, name: str) -> None:
     _erase_records(transaction, name, alias)
     asked = select(Addressee.question).where(Addressee.node == name, Addressee.report.is_(None))
     for question in transaction.scalars(
-        select(Question).where(Question.name.in_(asked)).with_for_update()
+        select(QueryRow).where(QueryRow.name.in_(asked)).with_for_update()
     ).all():
         note_refusal(transaction, question, name, "it is no longer in the fleet")
 

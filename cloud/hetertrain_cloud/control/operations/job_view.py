@@ -39,7 +39,7 @@ from hetertrain_cloud.control.releases.released_versions import (
     in_use_of,
     releases_of,
     replacement_of,
-    taken_back_versions,
+    rolled_back_versions,
 )
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.decisions.divergence import Score
@@ -129,7 +129,7 @@ def _shown(plane: ControlPlane, stores: Stores, job: Job, *, is_listed: bool) ->
     is_unspent = not version and not (status and status.open_updates)
     start = model_start(history) if job.excluded else 0
     split, differing = _split(plane, job, census), outliers(stores, job)
-    withdrawn = taken_back_versions(plane.database, job) if job.excluded else set()
+    withdrawn = rolled_back_versions(plane.database, job) if job.excluded else set()
     divergence = diverging(stores, job)
     standings = standings_of(stores, job, is_diverging=divergence is not None)
     record, span, used = record_of(job), census.recording_span(job), _in_use(plane, job)

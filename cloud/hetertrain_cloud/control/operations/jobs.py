@@ -117,7 +117,7 @@ def change_job(
         rules.reconfigure(change, job, wanted, has_begun=has_begun or job.trains, declared=declared)
         warnings += check_noise(job, model, accept)
         if trained is not None:
-            rules.promote(change, name, trained)
+            rules.keep_version(change, name, trained)
     plane.access_changed.set()
     return job, replace(settled, warnings=(*settled.warnings, *warnings))
 

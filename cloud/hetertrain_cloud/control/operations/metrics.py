@@ -10,7 +10,7 @@ from sqlalchemy import select
 
 from hetertrain_cloud.control import alerts
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE
-from hetertrain_cloud.control.db.tables import Cell, Job
+from hetertrain_cloud.control.db.tables import Job, Shard
 from hetertrain_cloud.control.jobs.job_state import job_state
 from hetertrain_cloud.control.nodes.node_software import bounded
 from hetertrain_cloud.control.operations.shards import describer
@@ -25,7 +25,7 @@ def scrape(plane: ControlPlane) -> bytes:
     registry = CollectorRegistry()
     _gauge_fleet(registry, plane)
     _gauge_jobs(registry, plane)
-    _gauge_cells(registry, plane)
+    _gauge_shards(registry, plane)
     _gauge_releases(registry, plane)
     return generate_latest(registry)
 
@@ -92,7 +92,7 @@ def _gauge_jobs(registry: CollectorRegistry, plane: ControlPlane) -> None:
             metric.labels(job.name, name).set(value)
 
 
-def _gauge_cells(registry: CollectorRegistry, plane: ControlPlane) -> None:
+def _gauge_shards(registry: CollectorRegistry, plane: ControlPlane) -> None:
     """Add the cells' metrics."""
 
     def gauge(name: str, text: str, *labels: str) -> Gauge:
@@ -108,7 +108,7 @@ def _gauge_cells(registry: CollectorRegistry, plane: ControlPlane) -> None:
     num_bytes = gauge("backlog_bytes", "Size of the shard's backlog; absent for an offline depot")
     describe = describer(plane)
     with plane.database.read() as transaction:
-        found = list(map(describe, transaction.scalars(select(Cell))))
+        found = list(map(describe, transaction.scalars(select(Shard))))
     for cell in found:
         if not cell.is_depot:  # Its outages are normal, and alerting rules fire on a 0.
             up.labels(cell.name).set(cell.is_up)

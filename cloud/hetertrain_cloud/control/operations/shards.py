@@ -8,7 +8,7 @@ from contextlib import suppress
 from hetertrain_cloud.control import depots, shards
 from hetertrain_cloud.control.access.pki.authority import hosts_of
 from hetertrain_cloud.control.db.problems import ProblemError
-from hetertrain_cloud.control.db.tables import Cell, Node
+from hetertrain_cloud.control.db.tables import Node, Shard
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.settings import split_hosts
 from hetertrain_cloud.schemas.fleet import CellShown
@@ -44,7 +44,7 @@ def check_in(plane: ControlPlane, text: str, signature: str) -> Instructions:
     rights = plane.acl.files(said.rights_digest, shards.gateway_names(cell), cell.name)
     if cell.is_depot and rights is None:
         with plane.database.begin() as transaction:
-            depots.note_heard(transaction, cell.name, Cell.rights_heard, newest)
+            depots.note_heard(transaction, cell.name, Shard.rights_heard, newest)
     return Instructions(
         is_to_drain=cell.is_to_drain,
         is_depot=cell.is_depot,
@@ -61,7 +61,7 @@ def check_in(plane: ControlPlane, text: str, signature: str) -> Instructions:
     )
 
 
-def describer(plane: ControlPlane) -> Callable[[Cell], CellShown]:
+def describer(plane: ControlPlane) -> Callable[[Shard], CellShown]:
     """Return a function that describes cells as they are now."""
     now, records = plane.now(), {each.name: each for each in plane.depots()}
     return lambda cell: shards.describe(cell, now, plane.live, records.get(cell.name))

@@ -13,7 +13,7 @@ from typing import Any
 from hetertrain_cloud.control.coverage.result import coverage_of
 from hetertrain_cloud.control.db.pages import page_of
 from hetertrain_cloud.control.db.problems import not_found
-from hetertrain_cloud.control.db.query_tables import Question
+from hetertrain_cloud.control.db.query_tables import QueryRow
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.findings.outliers import outlier_shown, outliers
 from hetertrain_cloud.control.jobs.models import kept
@@ -200,7 +200,7 @@ def node_results(
     return Page(items=items, next_cursor=next_cursor)
 
 
-def _private_result(question: Question) -> ResultShown:
+def _private_result(question: QueryRow) -> ResultShown:
     figures = MetricFigures.model_validate(question.result[0]) if question.result else None
     problems = [question.problem or f"it is {question.state}"]
     return ResultShown(

@@ -10,7 +10,7 @@ from pydantic import Field
 from sqlalchemy import select
 
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, not_found
-from hetertrain_cloud.control.db.query_tables import Question
+from hetertrain_cloud.control.db.query_tables import QueryRow
 from hetertrain_cloud.control.db.shared_tables import Placement
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.headline import declared_headline
@@ -77,14 +77,14 @@ class Subject:
     stores: Stores
     job: Job
     privacy: PrivacyOptions
-    questions: list[Question]
+    questions: list[QueryRow]
 
     @classmethod
     def of(cls, stores: Stores, job: Job) -> Subject | None:
         """Read them; None: the job is plain."""
         if (privacy := privacy_of(job)) is None:
             return None
-        query = select(Question).where(Question.job == job.name).order_by(Question.created_at)
+        query = select(QueryRow).where(QueryRow.job == job.name).order_by(QueryRow.created_at)
         with stores.database.read() as transaction:
             return cls(stores, job, privacy, list(transaction.scalars(query)))
 
@@ -191,7 +191,7 @@ class Subject:
 
     def ask(
         self, version: int, wanted: NewEvaluation, key_holders: KeyHolders, actor: str
-    ) -> Question:
+    ) -> QueryRow:
         """Store an evaluation, and offer its model to vehicles. The model is kept from then on.
 
         Raises:
@@ -210,8 +210,8 @@ class Subject:
         with stores.change(actor) as change:
             if change.find(Job, self.job.name).created_at != self.job.created_at:  # Locks it.
                 raise not_found("job", self.job.name)
-            reserved = select(Question.name).where(Question.job == self.job.name)
-            now = change.transaction.scalars(reserved.where(Question.is_reserved.is_(True)))
+            reserved = select(QueryRow.name).where(QueryRow.job == self.job.name)
+            now = change.transaction.scalars(reserved.where(QueryRow.is_reserved.is_(True)))
             if drafted.question.is_reserved and set(now) - {each.name for each in self.questions}:
                 raise conflict("no_reserve", f"{self.job.name} has just been given an evaluation")
             return rules.create(change, drafted, wanted.hours)
@@ -230,7 +230,7 @@ class Subject:
         return self.stores.history(self.job.name).newest() or None
 
 
-def has_reserve(question: Question) -> bool:
+def has_reserve(question: QueryRow) -> bool:
     """Tell whether vehicles may have paid, or may yet pay, for a question from a job's reserve."""
     return bool(question.is_reserved and (question.plan or question.state in UNFINISHED))
 

@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import Any
 
 from hetertrain_cloud.control.db.problems import ProblemError
-from hetertrain_cloud.control.db.query_tables import Question
+from hetertrain_cloud.control.db.query_tables import QueryRow
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.headline import JobHeadline, job_headline
 from hetertrain_cloud.control.jobs.models import best, evaluated
@@ -264,7 +264,7 @@ def _plus(epsilon: float, mus: list[float], delta: float) -> float:
     return epsilon_of(compose([mu_of(epsilon, delta) if epsilon else 0.0, *mus]), delta)
 
 
-def _record(question: Question, before: PrivateRecord | None = None) -> PrivateRecord:
+def _record(question: QueryRow, before: PrivateRecord | None = None) -> PrivateRecord:
     is_done = question.state == "done"
     is_same = before is not None and before.digest == question.model_digest
     found = dict(before.estimates) if before is not None and is_same else {}

@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 from sqlalchemy import select
 
 from hetertrain_cloud.control.db.problems import ProblemError
-from hetertrain_cloud.control.db.query_tables import Question
+from hetertrain_cloud.control.db.query_tables import QueryRow
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.queries.evaluations import NewEvaluation, Subject
 from hetertrain_cloud.control.queries.opening import ACTOR
@@ -33,8 +33,8 @@ class LastVersions:
 
     def tick(self) -> None:
         """Ask for each evaluation that is due."""
-        asked = select(Question.job).where(
-            Question.is_reserved.is_(True), Question.job.is_not(None)
+        asked = select(QueryRow.job).where(
+            QueryRow.is_reserved.is_(True), QueryRow.job.is_not(None)
         )
         query = select(Job).where(Job.state == "completed", Job.name.not_in(asked))
         with self._stores.database.read() as transaction:

@@ -12,7 +12,7 @@ import numpy as np
 from sqlalchemy import select
 
 from hetertrain_cloud.control.db.audit import Change
-from hetertrain_cloud.control.db.query_tables import Addressee, Question
+from hetertrain_cloud.control.db.query_tables import Addressee, QueryRow
 from hetertrain_cloud.control.queries import rules
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.decisions.private_estimates import estimate, estimate_metric
@@ -47,7 +47,7 @@ class Opener:
     def tick(self) -> None:
         """Take the next step of each question that has one."""
         with self._stores.database.read() as transaction:
-            questions = list(transaction.scalars(select(Question).where(Question.has_key)))
+            questions = list(transaction.scalars(select(QueryRow).where(QueryRow.has_key)))
         self.confirmed &= {question.instance for question in questions}
         for question in questions:
             now, failed_at = self._stores.now(), self._failed_at.get(question.key_holder)
@@ -57,7 +57,7 @@ class Opener:
             elif failed_at is None or abs(now - failed_at) >= RETRY:
                 self._step(question)
 
-    def _close_if_due(self, seen: Question) -> None:
+    def _close_if_due(self, seen: QueryRow) -> None:
         if not _is_over(seen, self._stores.now()):
             return
         with self._stores.change(ACTOR) as change:
@@ -77,7 +77,7 @@ class Opener:
                 text = f"{many(question.answered, 'vehicle')} of {question.sampled:,} answered"
                 rules.finish(change, question, "failed", f"{text}, and a result needs {least}")
 
-    def _step(self, question: Question) -> None:
+    def _step(self, question: QueryRow) -> None:
         steps = {"planning": self._plan, "open": self._confirm, "closing": self._open}
         try:
             holder = self._key_holders.reach(question.key_holder).port
@@ -89,7 +89,7 @@ class Opener:
         except PrivacyError as error:
             self._note(question, f"the key holder refuses: {error.detail}", is_final=True)
 
-    def _note(self, seen: Question, problem: str, *, is_final: bool) -> None:
+    def _note(self, seen: QueryRow, problem: str, *, is_final: bool) -> None:
         with self._stores.change(ACTOR) as change:
             if (question := _unchanged(change, seen)) is None:
                 return
@@ -100,7 +100,7 @@ class Opener:
             else:
                 question.problem = printable(problem)
 
-    def _plan(self, seen: Question, holder: KeyHolderPort) -> None:
+    def _plan(self, seen: QueryRow, holder: KeyHolderPort) -> None:
         plan = holder.make_plan(Terms.decode(seen.terms))
         with self._stores.change(ACTOR) as change:
             if (question := _unchanged(change, seen)) is not None:
@@ -108,7 +108,7 @@ class Opener:
                 rules.move(change, question, "open", "question_opened")
         self.confirmed.add(seen.instance)
 
-    def _confirm(self, seen: Question, holder: KeyHolderPort) -> None:
+    def _confirm(self, seen: QueryRow, holder: KeyHolderPort) -> None:
         assert seen.plan is not None, "it is open"
         if (plan := holder.make_plan(Terms.decode(seen.terms))) != read_plan(seen.plan):
             holder.end(plan)
@@ -118,7 +118,7 @@ class Opener:
             self._note(seen, "", is_final=False)
         self.confirmed.add(seen.instance)
 
-    def _open(self, seen: Question, holder: KeyHolderPort) -> None:
+    def _open(self, seen: QueryRow, holder: KeyHolderPort) -> None:
         assert seen.plan is not None, "it was open"
         stored = select(Addressee.report).where(Addressee.question == seen.name)
         with self._stores.database.read() as transaction:
@@ -128,7 +128,7 @@ class Opener:
             if (question := _unchanged(change, seen)) is not None:
                 _conclude(change, question, opened)
 
-    def _end(self, seen: Question, holder: KeyHolderPort) -> None:
+    def _end(self, seen: QueryRow, holder: KeyHolderPort) -> None:
         # A plan may have been signed although it was never stored.
         plan = read_plan(seen.plan) if seen.plan else holder.make_plan(Terms.decode(seen.terms))
         holder.end(plan)
@@ -137,7 +137,7 @@ class Opener:
                 question.has_key = False
 
 
-def _is_over(question: Question, now: datetime) -> bool:
+def _is_over(question: QueryRow, now: datetime) -> bool:
     """Tell whether a question that still waits for its plan or for answers is to stop."""
     if question.state == "planning":
         return now >= question.closes_at
@@ -149,15 +149,15 @@ def _is_over(question: Question, now: datetime) -> bool:
     return is_hopeless or is_complete or now >= question.closes_at
 
 
-def _unchanged(change: Change, seen: Question) -> Question | None:
+def _unchanged(change: Change, seen: QueryRow) -> QueryRow | None:
     """Lock a question; None: an operator has changed its state meanwhile."""
-    question = change.transaction.get(Question, seen.name, with_for_update=True)
+    question = change.transaction.get(QueryRow, seen.name, with_for_update=True)
     if question is None or (question.instance, question.state) != (seen.instance, seen.state):
         return None
     return question
 
 
-def _conclude(change: Change, question: Question, opened: Opened) -> None:
+def _conclude(change: Change, question: QueryRow, opened: Opened) -> None:
     for refusal in opened.refusals:
         reason = f"the key holder refuses its report: {REASONS[refusal.reason]}"
         rules.note_refusal(change.transaction, question, refusal.envelope.node, reason)

@@ -8,7 +8,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain_cloud.control.db.audit import Change
-from hetertrain_cloud.control.db.query_tables import Addressee, Question
+from hetertrain_cloud.control.db.query_tables import Addressee, QueryRow
 from hetertrain_cloud.control.db.tables import Node
 from hetertrain_cloud.control.queries.rules import note_refusal
 from hetertrain_core.base.errors import PrivacyError
@@ -26,7 +26,7 @@ def store(change: Change, name: str, replies: Sequence[Reply]) -> list[Reply]:
     need not be asked again; the others come from a key that is not the vehicle's any more.
     """
     transaction = change.transaction
-    question = transaction.get(Question, name, with_for_update=True)
+    question = transaction.get(QueryRow, name, with_for_update=True)
     if question is None or question.state not in ("open", "closing"):
         return list(replies)
     if question.state == "closing":  # The batch is fixed, but the question may open again.

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
-from hetertrain_cloud.control.db.query_tables import Addressee, Question
+from hetertrain_cloud.control.db.query_tables import Addressee, QueryRow
 from hetertrain_cloud.control.db.tables import AuditHead, Node
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.decisions.private_estimates import (
@@ -133,7 +133,7 @@ class Cost:
 class Draft:
     """A question that is not stored, and its vehicles."""
 
-    question: Question
+    question: QueryRow
     nodes: list[str]
     is_swamped: bool
     """Noise is expected to swamp the whole result."""
@@ -188,7 +188,7 @@ def draft_any(
         aim = "closes only after" if wanted.enough else "has a result only with"
         raise conflict("too_few_vehicles", f"{text}, and the query {aim} {needed:,} answers")
     nodes = shuffled(instance, eligible)[: wanted.sample]
-    question = Question(
+    question = QueryRow(
         name=name,
         instance=instance,
         asked=definition.model_dump(mode="json"),
@@ -223,7 +223,7 @@ def _eligible(transaction: Transaction, labels: dict[str, str]) -> list[str]:
     return [name for name, text in rows if fits(text)]
 
 
-def create(change: Change, drafted: Draft, hours: float) -> Question:
+def create(change: Change, drafted: Draft, hours: float) -> QueryRow:
     """Store a question; the leader takes it from there.
 
     Raises:
@@ -231,10 +231,10 @@ def create(change: Change, drafted: Draft, hours: float) -> Question:
     """
     transaction, question = change.transaction, drafted.question
     transaction.scalars(select(AuditHead).with_for_update()).one()  # Replicas count in turn.
-    if transaction.get(Question, question.name) is not None:
+    if transaction.get(QueryRow, question.name) is not None:
         raise conflict("question_exists", f"there is already a query {question.name}")
-    count = select(func.count()).select_from(Question)
-    if transaction.scalars(count.where(Question.state.in_(UNFINISHED))).one() >= UNFINISHED_MAX:
+    count = select(func.count()).select_from(QueryRow)
+    if transaction.scalars(count.where(QueryRow.state.in_(UNFINISHED))).one() >= UNFINISHED_MAX:
         text = f"{UNFINISHED_MAX} queries are open: close or cancel one"
         raise conflict("too_many_questions", text)
     if transaction.scalars(count).one() >= QUESTIONS_MAX:
@@ -247,12 +247,12 @@ def create(change: Change, drafted: Draft, hours: float) -> Question:
     return question
 
 
-def vehicles_min(question: Question) -> int:
+def vehicles_min(question: QueryRow) -> int:
     """Return how many answers a result needs."""
     return Terms.decode(question.terms).batch_min
 
 
-def close(change: Change, name: str) -> Question:
+def close(change: Change, name: str) -> QueryRow:
     """Have the result computed from the answers so far.
 
     Raises:
@@ -267,7 +267,7 @@ def close(change: Change, name: str) -> Question:
     return question
 
 
-def cancel(change: Change, name: str) -> Question:
+def cancel(change: Change, name: str) -> QueryRow:
     """End a question without a result. Vehicles that have answered get no ε back.
 
     Raises:
@@ -298,7 +298,7 @@ def remove(change: Change, name: str) -> None:
 
 def detach(change: Change, job: str) -> None:
     """Cancel the evaluations of a job that is being deleted, and let their results stand alone."""
-    mine = select(Question).where(Question.job == job).with_for_update()
+    mine = select(QueryRow).where(QueryRow.job == job).with_for_update()
     for question in change.transaction.scalars(mine).all():
         if question.state in UNFINISHED:
             finish(change, question, "cancelled", "its job was deleted")
@@ -307,7 +307,7 @@ def detach(change: Change, job: str) -> None:
 
 def files_in_use(transaction: Transaction) -> set[str]:
     """Return the SHA-256 of the files that vehicles may fetch for an evaluation."""
-    found = transaction.scalars(select(Question).where(Question.state.in_(UNFINISHED)))
+    found = transaction.scalars(select(QueryRow).where(QueryRow.state.in_(UNFINISHED)))
     asked = [each.definition for each in found]
     return {
         file
@@ -317,29 +317,29 @@ def files_in_use(transaction: Transaction) -> set[str]:
     }
 
 
-def _in_state(change: Change, name: str, *states: str) -> Question:
-    question = change.find(Question, name)
+def _in_state(change: Change, name: str, *states: str) -> QueryRow:
+    question = change.find(QueryRow, name)
     if question.state not in states:
         text = f"{name} is {question.state}, but must be {' or '.join(states)}"
         raise conflict("question_state", text)
     return question
 
 
-def move(change: Change, question: Question, state: str, action: str) -> None:
+def move(change: Change, question: QueryRow, state: str, action: str) -> None:
     """Put a question into another state, and note that."""
     before = question.audited()
     question.state, question.problem = state, ""
     change.note(action, question, before=before, after=question.audited())
 
 
-def finish(change: Change, question: Question, state: str, problem: str = "") -> None:
+def finish(change: Change, question: QueryRow, state: str, problem: str = "") -> None:
     """End a question, and delete its reports."""
     move(change, question, state, f"question_{state}")
     question.problem, question.closes_at = problem, min(question.closes_at, change.now)
     change.transaction.execute(delete(Addressee).where(Addressee.question == question.name))
 
 
-def note_refusal(transaction: Transaction, question: Question, node: str, reason: str) -> None:
+def note_refusal(transaction: Transaction, question: QueryRow, node: str, reason: str) -> None:
     """Count a vehicle out."""
     if reason not in question.refusals and len(question.refusals) >= REASONS_MAX:
         reason = OTHER_REASONS
@@ -349,7 +349,7 @@ def note_refusal(transaction: Transaction, question: Question, node: str, reason
     transaction.execute(delete(Addressee).where(mine))
 
 
-def ask(stores: Stores, key_holders: KeyHolders, actor: str, wanted: NewQuestion) -> Question:
+def ask(stores: Stores, key_holders: KeyHolders, actor: str, wanted: NewQuestion) -> QueryRow:
     """Draft a question without holding a lock, and then store it.
 
     Raises:

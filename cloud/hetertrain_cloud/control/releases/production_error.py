@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.origin import Origin
-from hetertrain_cloud.control.db.tables import FieldSample, Release
+from hetertrain_cloud.control.db.tables import ProductionSample, Release
 from hetertrain_cloud.control.jobs.groups import VALUES_MAX
 from hetertrain_cloud.control.releases.rollout.rollout import fresh_windows, without_fallback
 from hetertrain_cloud.control.releases.rollout.rollout_state import Fleet, Rollout
@@ -32,9 +32,9 @@ from hetertrain_cloud.schemas.production_error import (
 )
 from hetertrain_core.releases.canary.production_error import (
     FRESH_SECONDS,
-    FieldVerdict,
+    ProductionVerdict,
     Window,
-    judge_field,
+    judge_production,
     summarise,
 )
 from hetertrain_core.releases.record import Record, usual_metric
@@ -64,7 +64,7 @@ def watched(transaction: Transaction) -> Iterator[tuple[str, str, FieldStatus]]:
             yield name, job, status
 
 
-def decayed_jobs(transaction: Transaction) -> dict[str, datetime]:
+def degraded_jobs(transaction: Transaction) -> dict[str, datetime]:
     """Return the jobs that have a decayed release in use, with the time of the latest decay."""
     found = [(s.decayed_at, job) for _, job, s in watched(transaction) if s.decayed_at is not None]
     return {job: at for at, job in sorted(found)}
@@ -110,7 +110,7 @@ def assess(
     # Vehicles that have failed it, or have a successor, will never send a window.
     num_vehicles = sum(node not in records or not records[node].is_against for node in own)
     was_decayed = before.decayed_at is not None and bool(own or windows)
-    verdict = judge_field(windows, sign, num_vehicles=num_vehicles, was_decayed=was_decayed)
+    verdict = judge_production(windows, sign, num_vehicles=num_vehicles, was_decayed=was_decayed)
     named = {node: windows[node].value for node in verdict.outliers[:OUTLIERS_NAMED]}
     sound = {node: windows[node] for node in windows.keys() - set(verdict.outliers)}
     passed = (n for n, each in records.items() if each.is_good and each.state == Standing.IN_USE)
@@ -139,7 +139,7 @@ def assess(
     )
 
 
-def _state(verdict: FieldVerdict) -> FieldState:
+def _state(verdict: ProductionVerdict) -> FieldState:
     if verdict.is_decayed:
         return "decayed"
     return "unknown" if verdict.breaks is None else "uncertain" if verdict.breaks else "holds"
@@ -177,24 +177,28 @@ def store(change: Change, name: str, status: FieldStatus) -> None:
 
 
 def _sample(change: Change, release: Release, status: FieldStatus, *, is_urgent: bool) -> None:
-    transaction, mine = change.transaction, FieldSample.release == release.name
-    times = transaction.scalars(select(FieldSample.at).where(mine).order_by(FieldSample.at)).all()
+    transaction, mine = change.transaction, ProductionSample.release == release.name
+    times = transaction.scalars(
+        select(ProductionSample.at).where(mine).order_by(ProductionSample.at)
+    ).all()
     period = min(SAMPLE_SHARE * (change.now - release.created_at), SAMPLE_PERIOD_MAX)
     if times and (change.now <= times[-1] or (change.now < times[-1] + period and not is_urgent)):
         return
     fleet = status.model_dump(include={*GroupFigures.model_fields, "state"})
     groups = {label: each.model_dump() for label, each in status.groups.items()}
-    transaction.add(FieldSample(release=release.name, at=change.now, fleet=fleet, groups=groups))
+    transaction.add(
+        ProductionSample(release=release.name, at=change.now, fleet=fleet, groups=groups)
+    )
     if len(times) >= SAMPLES_MAX:
-        thinned = FieldSample.at.in_(times[1 : len(times) // 2 : 2])
-        transaction.execute(delete(FieldSample).where(mine, thinned))
+        thinned = ProductionSample.at.in_(times[1 : len(times) // 2 : 2])
+        transaction.execute(delete(ProductionSample).where(mine, thinned))
 
 
 def forget_labels(transaction: Transaction, labels: set[str]) -> None:
     """Delete the past and present figures of the groups with these labels, as KEY=VALUE."""
     if not labels:
         return
-    for sample in transaction.scalars(select(FieldSample)):
+    for sample in transaction.scalars(select(ProductionSample)):
         if not labels.isdisjoint(sample.groups):
             sample.groups = {key: each for key, each in sample.groups.items() if key not in labels}
     for release in transaction.scalars(select(Release).where(Release.field.is_not(None))):

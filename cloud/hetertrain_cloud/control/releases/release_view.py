@@ -15,7 +15,7 @@ from sqlalchemy.orm import load_only
 from hetertrain_cloud.control.db.database import Database, find
 from hetertrain_cloud.control.db.pages import page_of
 from hetertrain_cloud.control.db.problems import conflict
-from hetertrain_cloud.control.db.tables import FieldSample, Job, Node, Release, ReleaseVerdict
+from hetertrain_cloud.control.db.tables import Job, Node, ProductionSample, Release, ReleaseVerdict
 from hetertrain_cloud.control.jobs.groups import worse_groups
 from hetertrain_cloud.control.releases import disagreements, in_use, shadows, verdicts
 from hetertrain_cloud.control.releases import releases as rules
@@ -128,15 +128,15 @@ def _standing(transaction: Transaction, release: Release) -> dict[str, Any]:
         shown["unfit"] = transaction.scalar(unfit.where(*own))
     field, last = status_of(release), None
     if not field.vehicles:
-        query = select(FieldSample).where(FieldSample.release == release.name)
-        last = transaction.scalar(query.order_by(FieldSample.at.desc()).limit(1))
+        query = select(ProductionSample).where(ProductionSample.release == release.name)
+        last = transaction.scalar(query.order_by(ProductionSample.at.desc()).limit(1))
     own_job = select(Job.name).where(Job.name == release.job, Job.created_at <= release.created_at)
     shown["is_job_deleted"] = transaction.scalar(own_job) is None
     caveat = release.origin.export_caveat
     return shown | {"field": field, "last_field": last and _sample(last), "export_caveat": caveat}
 
 
-def _sample(row: FieldSample) -> FieldSampleShown:
+def _sample(row: ProductionSample) -> FieldSampleShown:
     return FieldSampleShown(at=row.at, groups=row.groups, **row.fleet)
 
 
@@ -198,13 +198,17 @@ def of_node(database: Database, name: str) -> list[NodeRelease]:
         ]
 
 
-def field_samples(database: Database, name: str) -> list[FieldSampleShown]:
+def production_samples(database: Database, name: str) -> list[FieldSampleShown]:
     """List a release's error in the field, oldest first.
 
     Raises:
         ProblemError: 404.
     """
-    query = select(FieldSample).where(FieldSample.release == name).order_by(FieldSample.at)
+    query = (
+        select(ProductionSample)
+        .where(ProductionSample.release == name)
+        .order_by(ProductionSample.at)
+    )
     with database.read() as transaction:
         find(transaction, Release, name)
         return [_sample(row) for row in transaction.scalars(query)]

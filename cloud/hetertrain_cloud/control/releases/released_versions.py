@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.releases.create.lineage import line_of, parent_of
-from hetertrain_cloud.control.releases.production_error import decayed_jobs
+from hetertrain_cloud.control.releases.production_error import degraded_jobs
 from hetertrain_cloud.decisions.lifecycle import ENDED, OFFERED, Phase
 from hetertrain_cloud.store.released_file import ReleasedVersions
 
@@ -75,7 +75,7 @@ def in_use(releases: Sequence[Release], labels: Mapping[str, str] | None = None)
     return found
 
 
-def taken_back(releases: Sequence[Release]) -> dict[int, Release]:
+def rolled_back(releases: Sequence[Release]) -> dict[int, Release]:
     """Return, by version, each version's newest signed release if that was taken back.
 
     A release that was cancelled before it was signed says nothing about its model.
@@ -87,17 +87,17 @@ def taken_back(releases: Sequence[Release]) -> dict[int, Release]:
     return {version: each for version, each in newest.items() if each.state == Phase.TAKEN_BACK}
 
 
-def taken_back_versions(database: Database, job: Job) -> set[int]:
+def rolled_back_versions(database: Database, job: Job) -> set[int]:
     """Return the versions of a job that no advice may name as one to go back to."""
     with database.read() as transaction:
-        return set(taken_back(releases_of(transaction, job)))
+        return set(rolled_back(releases_of(transaction, job)))
 
 
 def released_versions(transaction: Transaction, job: Job) -> ReleasedVersions:
     """Return what a job's aggregator must know of its releases."""
     releases = releases_of(transaction, job)
     alive = (r for r in releases if r.state not in ENDED and r.tally is None)
-    decayed_at = decayed_jobs(transaction).get(job.name)
+    decayed_at = degraded_jobs(transaction).get(job.name)
     used, parent = [each.version for each in in_use_of(transaction, releases)], parent_of(job)
     if parent is not None:  # Version 0 is then compared in place of the release that it came from.
         others = (r for r in in_use(line_of(transaction, parent["model"])) if r not in releases)
@@ -106,5 +106,5 @@ def released_versions(transaction: Transaction, job: Job) -> ReleasedVersions:
         in_use=tuple(dict.fromkeys(used)),
         kept=tuple(dict.fromkeys(each.version for each in alive)),
         decayed_at=0 if decayed_at is None else int(decayed_at.timestamp()),
-        taken_back=tuple(taken_back(releases)),
+        taken_back=tuple(rolled_back(releases)),
     )

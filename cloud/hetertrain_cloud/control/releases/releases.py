@@ -358,7 +358,7 @@ def approve(change: Change, release: Release) -> None:
         _begin(change, release)
 
 
-def take_back(change: Change, release: Release, reason: str) -> None:
+def roll_back(change: Change, release: Release, reason: str) -> None:
     """Let vehicles go back to the release before.
 
     Raises:
@@ -467,7 +467,7 @@ def apply(change: Change, release: Release, decided: Step) -> None:
     at = {"ended_at": change.now.isoformat()}
     release.stages = [*release.stages, ended | at | verdicts.tally(change.transaction, release)]
     if decided.rollout.state == Phase.TAKEN_BACK:
-        take_back(change, release, decided.reason.replace("\0", " "))
+        roll_back(change, release, decided.reason.replace("\0", " "))
         return
     with change.to(release, "release_advanced"):
         _place(release, decided.rollout)

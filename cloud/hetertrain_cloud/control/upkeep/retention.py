@@ -12,7 +12,14 @@ from pathlib import Path
 from sqlalchemy import Connection, delete, select, text
 
 from hetertrain_cloud.control.db import audit
-from hetertrain_cloud.control.db.tables import AuditEntry, AuditHead, Claim, Node, Session, Token
+from hetertrain_cloud.control.db.tables import (
+    AuditEntry,
+    AuditHead,
+    EnrolmentToken,
+    Node,
+    Session,
+    Token,
+)
 from hetertrain_cloud.control.jobs import jobs
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.settings import CloudSettings
@@ -43,10 +50,15 @@ class Retention:
         with plane.database.begin() as transaction:
             transaction.execute(delete(Session).where(Session.expires_at < now))
         if (days := self._settings.credential_retention_days) is not None:
-            before, is_unused = now - timedelta(days=days), Claim.id.not_in(select(Node.claim))
+            before, is_unused = (
+                now - timedelta(days=days),
+                EnrolmentToken.id.not_in(select(Node.claim)),
+            )
             with plane.database.begin() as transaction:
                 transaction.execute(delete(Token).where(Token.expires_at < before))
-                transaction.execute(delete(Claim).where(Claim.expires_at < before, is_unused))
+                transaction.execute(
+                    delete(EnrolmentToken).where(EnrolmentToken.expires_at < before, is_unused)
+                )
         if (days := self._settings.audit_retention_days) is not None:
             # Whole days, so that the entries about pruning do not crowd the trail.
             midnight = now.replace(hour=0, minute=0, second=0, microsecond=0)

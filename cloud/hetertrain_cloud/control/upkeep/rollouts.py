@@ -27,9 +27,9 @@ from hetertrain_cloud.control.releases import (
 )
 from hetertrain_cloud.control.releases.rollout import rollout as machine
 from hetertrain_cloud.control.releases.rollout.assigned_releases import (
-    VehicleOrder,
+    AssignedReleases,
+    assigned_releases,
     frames_of,
-    order_for,
 )
 from hetertrain_cloud.control.releases.rollout.rollout_state import Fleet, Labels, Rollout
 from hetertrain_cloud.control.releases.speakers import Speakers, Statement
@@ -67,7 +67,7 @@ class Rollouts:
         """By vehicle and digest."""
         self._is_loaded = False
         self._expelled: dict[str, bool] = {}
-        self._orders: dict[str, tuple[Labels, VehicleOrder]] = {}
+        self._orders: dict[str, tuple[Labels, AssignedReleases]] = {}
         self._admitted: dict[str, set[str]] = {}
         """By digest, the result of ``machine.admitted``."""
         self._fields: dict[str, FieldStatus] = {}
@@ -264,10 +264,10 @@ class Rollouts:
             self._orders[node] = labels, self._order(node, labels)
         return frames_of(self._orders[node][1], more)
 
-    def _order(self, node: str, labels: Labels) -> VehicleOrder:
+    def _order(self, node: str, labels: Labels) -> AssignedReleases:
         rollouts = list(self._rollouts.values())
         admitted = [digest for digest, nodes in self._admitted.items() if node in nodes]
-        return order_for(node, labels, rollouts, self._records.get(node, {}), admitted)
+        return assigned_releases(node, labels, rollouts, self._records.get(node, {}), admitted)
 
     def _refresh(self) -> None:
         with self._plane.database.read() as transaction:

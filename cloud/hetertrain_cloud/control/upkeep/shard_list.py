@@ -10,7 +10,7 @@ from hetertrain_cloud.schemas.fleet import SILENCE
 from hetertrain_core.protocol.exchanges.shards import CellList
 
 
-class CellWatch:
+class ShardWatch:
     """Takes lost and expelled cells off the list, and numbers each change of it."""
 
     def __init__(self, plane: ControlPlane) -> None:
@@ -26,7 +26,7 @@ class CellWatch:
             self._watches_since = now
         lost_before = now - shards.LOST if now - shards.LOST >= self._watches_since else None
         with plane.database.read() as transaction:
-            due = shards.due_cells(transaction, lost_before)
+            due = shards.due_shards(transaction, lost_before)
         self._looked_at = now
         for name in due:
             with plane.change("upkeep") as change:

@@ -18,7 +18,7 @@ from sqlalchemy import select
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.jobs import note_change
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.releases.production_error import decayed_jobs
+from hetertrain_cloud.control.releases.production_error import degraded_jobs
 from hetertrain_core.protocol.exchanges.reports import AggregatorStatus
 
 GRACE = timedelta(minutes=10)
@@ -40,7 +40,7 @@ class Yielding:
         plane, now = self._plane, self._plane.now()
         with plane.database.read() as transaction:
             jobs = transaction.scalars(select(Job).where(Job.wanted == "running")).all()
-            decays = decayed_jobs(transaction) if any(job.yields for job in jobs) else {}
+            decays = degraded_jobs(transaction) if any(job.yields for job in jobs) else {}
         self._failing_since = {
             job.name: self._failing_since.get(job.name, now)
             for job in jobs

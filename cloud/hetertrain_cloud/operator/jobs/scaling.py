@@ -73,8 +73,8 @@ def scaling_parameters(
 def _read(source: str, client: Client | None) -> QuestionShown:
     if source.lower().endswith(".json") or not topics.is_name(source):
         text = read_text(Path(source), "the result of a query")
-        return parse(routes.show_question.model(), json.loads(text))
+        return parse(routes.show_query.model(), json.loads(text))
     if client is not None:
-        return client.send(routes.show_question(source))
+        return client.send(routes.show_query(source))
     with connect(argparse.Namespace(url=None)) as own:
-        return own.send(routes.show_question(source))
+        return own.send(routes.show_query(source))

@@ -14,7 +14,7 @@ from typing import Any
 
 from hetertrain._cli.progress import working
 from hetertrain._data.signal_task import dbc_files_in
-from hetertrain._sandbox.dry_run import Rehearsal, Rehearsed, fetch_hub_files, rehearse
+from hetertrain._sandbox.dry_run import DryRun, DryRunResult, fetch_hub_files, run_dry
 from hetertrain._sandbox.task_bases import is_signal_task
 from hetertrain._sandbox.task_process import INITIAL_MODEL
 from hetertrain._task import Node
@@ -53,7 +53,7 @@ class Prepared:
     package_file: Path
     initial_model: Path
     metrics: tuple[str, ...] | None = None
-    """As in ``Rehearsed``."""
+    """As in ``DryRunResult``."""
     download_bytes: int = 0
     """About what the package costs a vehicle, compressed."""
     conversion: Conversion | None = None
@@ -84,7 +84,7 @@ def prepare(
     as a vehicle has it. ``warm_start``: the weights to begin with. ``exports``: rehearse the export
     too. ``hub_files``: add what the task loads from hubs. The initial model of a private job
     records how suitable the model is. ``from_cloud`` names the parameters that the cloud supplied.
-    ``headline`` is as in ``Rehearsal``. ``accept`` has the codes of errors that stop nothing.
+    ``headline`` is as in ``DryRun``. ``accept`` has the codes of errors that stop nothing.
 
     Raises:
         CredentialError: nobody can sign it.
@@ -112,7 +112,7 @@ def prepare(
     with tempfile.TemporaryDirectory(prefix="hetertrain-package-") as folder:
         code, scratch = Path(folder) / "code", Path(folder) / "scratch"
         package = Path(folder) / "package"
-        plan = Rehearsal(
+        plan = DryRun(
             task=f"{module}:{class_name}",
             code=code,
             scratch=scratch,
@@ -127,21 +127,21 @@ def prepare(
         )
         fetched = _hub_files(_without_texts(plan, from_cloud), source, files) if hub_files else {}
 
-        def pack_and_rehearse(added: dict[str, Path]) -> Rehearsed:
+        def pack_and_dry_run(added: dict[str, Path]) -> DryRunResult:
             with working("Packing the task"):
                 write_package(package, files | added, libraries, signer)
                 unpack_archive(package, code)
             origin = origin_of(sha256_of(package), parameters)
             private_origin = origin if is_private else None
             with working("Starting dry run"):
-                found = rehearse(replace(plan, origin=origin, private_origin=private_origin))
+                found = run_dry(replace(plan, origin=origin, private_origin=private_origin))
             if found.failure:
                 raise TaskError(found.failure)
             return found
 
         _warn_without_sandbox()
-        if (found := pack_and_rehearse(fetched)).shaping:
-            found = pack_and_rehearse(fetched | _defaults_file(found, files, Path(folder)))
+        if (found := pack_and_dry_run(fetched)).shaping:
+            found = pack_and_dry_run(fetched | _defaults_file(found, files, Path(folder)))
         if found.shaping:
             raise TaskError("parameters decide the tensors of a task that is not in the package")
         if found.conversion is not None:
@@ -161,7 +161,7 @@ def prepare(
         )
 
 
-def _defaults_file(found: Rehearsed, files: Mapping[str, Path], folder: Path) -> dict[str, Path]:
+def _defaults_file(found: DryRunResult, files: Mapping[str, Path], folder: Path) -> dict[str, Path]:
     """Write the parameters that decide the tensors; return the file by its name in the package."""
     name = found.task.partition(":")[0].partition(".")[0] + DEFAULTS_SUFFIX
     earlier = json.loads(files[name].read_bytes()) if name in files else {}
@@ -215,7 +215,7 @@ def _check_folder(
     return []
 
 
-def _without_texts(plan: Rehearsal, from_cloud: Collection[str]) -> Rehearsal:
+def _without_texts(plan: DryRun, from_cloud: Collection[str]) -> DryRun:
     """Leave out the cloud's text parameters, which could name any hub's files for signing."""
     texts = [name for name in from_cloud if isinstance(plan.parameters.get(name), str)]
     if texts:
@@ -226,7 +226,7 @@ def _without_texts(plan: Rehearsal, from_cloud: Collection[str]) -> Rehearsal:
     return replace(plan, parameters={n: v for n, v in plan.parameters.items() if n not in texts})
 
 
-def _hub_files(plan: Rehearsal, source: Path, files: Mapping[str, Path]) -> dict[str, Path]:
+def _hub_files(plan: DryRun, source: Path, files: Mapping[str, Path]) -> dict[str, Path]:
     """Download a task's hub files, and list them before they are signed."""
     check_no_token(files.values())
     scratch = plan.scratch.with_name("fetching")

@@ -50,8 +50,8 @@ def _ask(client: Client, a: argparse.Namespace) -> None:
     _check_plot(a.plot)
     body = {name: getattr(a, name) for name in _OPTIONS.split() if getattr(a, name) is not None}
     body |= {"file": a.file, "columns": a.columns}
-    preview = client.send(routes.preview_question(body=body))
-    _preview_and_ask(client, a, preview, routes.create_question(), body)
+    preview = client.send(routes.preview_query(body=body))
+    _preview_and_ask(client, a, preview, routes.create_query(), body)
 
 
 def _evaluate(client: Client, a: argparse.Namespace) -> None:
@@ -93,17 +93,17 @@ def _preview_and_ask(
 
 def _show(client: Client, a: argparse.Namespace) -> None:
     _check_plot(a.plot)
-    question = client.send(routes.show_question(a.name))
+    question = client.send(routes.show_query(a.name))
     _report(a, _wait(client, question) if a.wait else question)
 
 
 def _close(client: Client, a: argparse.Namespace) -> None:
     _check_plot(a.plot)
-    _report(a, _wait(client, client.send(routes.close_question(a.name))))
+    _report(a, _wait(client, client.send(routes.close_query(a.name))))
 
 
 def _cancel(client: Client, a: argparse.Namespace) -> None:
-    question = client.send(routes.cancel_question(a.name))
+    question = client.send(routes.cancel_query(a.name))
     if a.json:
         print_json(as_sent(question))
     else:
@@ -128,7 +128,7 @@ def _wait(client: Client, question: QuestionShown) -> QuestionShown:
             _say(sys.stderr, said := status)
         sleep(POLL_SECONDS)
         try:
-            question, heard_at = client.send(routes.show_question(name)), monotonic()
+            question, heard_at = client.send(routes.show_query(name)), monotonic()
         except ControlError as error:
             is_outage = error.problem in ("control_unreachable", "store_unavailable")
             if not is_outage or monotonic() > heard_at + OUTAGE_SECONDS:
@@ -356,8 +356,8 @@ QUESTION_COMMANDS = (
     listing(
         "query list",
         "list the queries of stats and version evaluate, newest first",
-        routes.list_questions,
-        rows.question_row,
+        routes.list_queries,
+        rows.query_row,
     ),
     command(
         "query show",
@@ -375,5 +375,5 @@ QUESTION_COMMANDS = (
         PLOT,
     ),
     command("query cancel", "cancel a query without a result", _cancel, NAME),
-    deletion("query delete", "delete a query that has ended", routes.delete_question, NAME),
+    deletion("query delete", "delete a query that has ended", routes.delete_query, NAME),
 )

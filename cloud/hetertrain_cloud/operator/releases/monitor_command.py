@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 ROWS_MAX, BAR_CHARACTERS = 20, 30
 
 
-def _show_field(client: Client, a: argparse.Namespace) -> None:
+def _show_production(client: Client, a: argparse.Namespace) -> None:
     release = client.send(routes.show_release(a.name))
-    field, history = release.field, client.send(routes.list_field_errors(a.name)).items
+    field, history = release.field, client.send(routes.list_production_errors(a.name)).items
     if a.json:
         print_json(as_sent(field) | {"history": [as_sent(each) for each in history]})
         return
@@ -35,7 +35,7 @@ def _show_field(client: Client, a: argparse.Namespace) -> None:
         lines.append(f"Outliers (not counted): {production_text.outliers(field, ROWS_MAX)}.")
     if ungrouped := production_text.ungrouped(field):
         lines.append(ungrouped)
-    if note := decay_note(release):
+    if note := degradation_note(release):
         lines.append(note)
     if text := production_text.shortfall(field):
         lines.append(f"Warning: {text}.")
@@ -82,7 +82,7 @@ def _cells(group: GroupFigures) -> Row:
     }
 
 
-def decay_note(release: ReleaseShown) -> str:
+def degradation_note(release: ReleaseShown) -> str:
     """Point to the remedy if a release has decayed; otherwise return an empty string."""
     if release.field.state != "decayed":
         return ""
@@ -92,6 +92,6 @@ def decay_note(release: ReleaseShown) -> str:
 FIELD_COMMAND = command(
     "release monitor",
     "show a release's production error, by label and over time",
-    _show_field,
+    _show_production,
     argument("name", help="the release's name, such as driving-3"),
 )

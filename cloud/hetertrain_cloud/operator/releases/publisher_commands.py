@@ -108,7 +108,7 @@ def _depots_behind(client: Client) -> str:
     """Say which depots have not confirmed the list of publishers; empty: all have."""
     behind = []
     try:
-        for cell in read_items(client, routes.list_cells(), CELLS_MAX)[0]:
+        for cell in read_items(client, routes.list_shards(), CELLS_MAX)[0]:
             if depot := cell.depot:
                 orders = [each for each in depot_text.pressing(depot) if each.kind == "publishers"]
                 behind.append(depot.model_copy(update={"unconfirmed": orders}))

@@ -26,7 +26,7 @@ from hetertrain_cloud.operator.calls import (
     listing,
     print_json,
 )
-from hetertrain_cloud.operator.releases.monitor_command import FIELD_COMMAND, decay_note
+from hetertrain_cloud.operator.releases.monitor_command import FIELD_COMMAND, degradation_note
 from hetertrain_cloud.operator.summaries import show_release
 from hetertrain_cloud.operator.transport import Client
 from hetertrain_core.base.acceptance import RELEASE_REFUSALS, accept_option
@@ -163,7 +163,7 @@ def _write_card(client: Client, a: argparse.Namespace) -> None:
 def _note(release: ReleaseShown) -> str:
     """Return what ``release list`` says of a release below its table."""
     caveat = release.export_caveat and f"{release.name}: {release.export_caveat}."
-    return " ".join(filter(None, (caveat, decay_note(release))))
+    return " ".join(filter(None, (caveat, degradation_note(release))))
 
 
 class _Audience(KeyValues):
@@ -377,7 +377,7 @@ RELEASE_COMMANDS = (
     call(
         "release rollback",
         "roll vehicles back to the previous release, or to no model if there is none",
-        routes.take_back_release,
+        routes.roll_back_release,
         NAME,
         argument("reason", help="the reason, for the audit trail"),
         prints=show_release,

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from sqlalchemy import select
 
-from hetertrain_cloud.control.db.query_tables import Addressee, Question
+from hetertrain_cloud.control.db.query_tables import Addressee, QueryRow
 from hetertrain_cloud.control.db.room import Priority
 from hetertrain_cloud.control.nodes.live import REPORT_SECONDS_MAX
 from hetertrain_cloud.control.plane import ControlPlane
@@ -139,7 +139,7 @@ class Asker:
         for name, heard in by_question.items():
             with self._plane.change(ACTOR) as change:
                 settled = replies.store(change, name, heard)
-                instance = select(Question.instance).where(Question.name == name)
+                instance = select(QueryRow.instance).where(QueryRow.name == name)
                 waiting = self._waiting.get(change.transaction.scalar(instance) or "", {})
             for reply in settled:
                 waiting.pop(reply.node, None)
@@ -149,7 +149,7 @@ class Asker:
 
     def _ask_all(self) -> None:
         with self._plane.database.read() as transaction:
-            found = list(transaction.scalars(select(Question).where(Question.state == "open")))
+            found = list(transaction.scalars(select(QueryRow).where(QueryRow.state == "open")))
             before, self._waiting = self._waiting, {}
             for question in found:
                 if (waiting := before.get(question.instance)) is None:
@@ -162,7 +162,7 @@ class Asker:
                 if question.instance in self._opener.confirmed:
                     self._ask(question, self._waiting[question.instance])
 
-    def _ask(self, question: Question, waiting: dict[str, Attempt | None]) -> None:
+    def _ask(self, question: QueryRow, waiting: dict[str, Attempt | None]) -> None:
         now, due, num_busy = self._live.clock(), [], 0
         definition, least, most = question.definition, REPEAT_SECONDS, REPEAT_SECONDS_MAX
         if isinstance(definition, Evaluation):

@@ -18,7 +18,7 @@ from sqlalchemy import select, update
 
 from hetertrain_cloud.control import depots as records
 from hetertrain_cloud.control import shards
-from hetertrain_cloud.control.db.tables import BrokerGuest, Cell, Job
+from hetertrain_cloud.control.db.tables import BrokerGuest, Job, Shard
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.depots import DepotShown, UnconfirmedOrder
 from hetertrain_core.identity.check_in import DEPOT_CHECK_IN_SECONDS
@@ -98,7 +98,7 @@ class Depots:
     def calls(self) -> tuple[Outgoing, ...]:
         """Read the depots again, and return a call for each whose instructions have changed."""
         with self._plane.database.read() as transaction:
-            depots = transaction.scalars(select(Cell).where(Cell.is_depot)).all()
+            depots = transaction.scalars(select(Shard).where(Shard.is_depot)).all()
             jobs = transaction.scalars(select(Job)).all() if depots else ()
         running = {job.name: job.trains for job in jobs}
         told = {each.name: (self._rights(each), each.is_to_drain, running) for each in depots}
@@ -109,7 +109,7 @@ class Depots:
         self._held = {name: held for name, held in self._held.items() if name in told}
         return tuple(call(name) for name in told if told[name] != before.get(name))
 
-    def _rights(self, depot: Cell) -> str:
+    def _rights(self, depot: Shard) -> str:
         known = self._told[depot.name][0] if depot.name in self._told else ""
         files = self._plane.acl.files(known, shards.gateway_names(depot), depot.name)
         return known if files is None else files.digest
@@ -145,7 +145,7 @@ class Depots:
     def confirm(self, depot: str, number: int) -> None:
         """Record that a depot holds the assignments that follow from the orders up to a number."""
         with self._plane.database.begin() as transaction:
-            records.note_heard(transaction, depot, Cell.assignments_heard, number)
+            records.note_heard(transaction, depot, Shard.assignments_heard, number)
 
     def review(self) -> tuple[Outgoing, ...]:
         """Store what the depots' heartbeats say, and return a call for each that owes an answer."""
@@ -161,7 +161,7 @@ class Depots:
         if not self._connections:
             return ()
         with plane.database.read() as transaction:
-            rows = transaction.scalars(select(Cell).where(Cell.name.in_(self._connections))).all()
+            rows = transaction.scalars(select(Shard).where(Shard.name.in_(self._connections))).all()
             shown = {
                 each.name: each
                 for each in records.read(transaction, live, now, names=self._connections)
@@ -177,7 +177,7 @@ class Depots:
                 link.lists = None
             if news := records.news(cell, shown[cell.name], live, is_mute=link.is_mute(now)):
                 # A check-in since the row was read knows better.
-                same = update(Cell).filter_by(name=cell.name, checked_in_at=cell.checked_in_at)
+                same = update(Shard).filter_by(name=cell.name, checked_in_at=cell.checked_in_at)
                 with plane.database.begin() as transaction:
                     transaction.execute(same.values(news))
             if any(reason := _owed(cell, shown[cell.name], link, now)) and link.should_call(
@@ -191,7 +191,7 @@ class Depots:
         live = self._plane.live
         if (seen := live.node(depot)) is not None and not seen.is_retained:
             at = now - timedelta(seconds=live.clock() - seen.at)
-            earlier = update(Cell).where(Cell.name == depot, Cell.seen_at < at)
+            earlier = update(Shard).where(Shard.name == depot, Shard.seen_at < at)
             with self._plane.database.begin() as transaction:
                 transaction.execute(earlier.values(seen_at=at))
 
@@ -212,7 +212,7 @@ class Depots:
             yield name, {**heard, **self._held.get(name, {})}
 
 
-def _owed(cell: Cell, record: DepotShown, link: _Connection, now: datetime) -> tuple[object, ...]:
+def _owed(cell: Shard, record: DepotShown, link: _Connection, now: datetime) -> tuple[object, ...]:
     """Return the reasons to call a depot, each of which is false if it does not apply."""
     # A full disk saves no order, so the pauses start again when a problem ends.
     problems = sorted(cell.problems)

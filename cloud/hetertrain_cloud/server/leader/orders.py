@@ -22,7 +22,7 @@ from hetertrain_cloud.control.jobs.jobs import order_to_nodes, record_frames, wa
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.releases.rollout.assigned_releases import with_publishers
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
-from hetertrain_cloud.control.upkeep.shard_list import CellWatch
+from hetertrain_cloud.control.upkeep.shard_list import ShardWatch
 from hetertrain_cloud.server.leader.depots import Depots, call
 from hetertrain_cloud.server.leader.leader_link import LeaderLink
 from hetertrain_cloud.server.leader.repeats import Repeats
@@ -50,7 +50,7 @@ class Orders:
         self._announced: dict[str, JobOrder] = {}
         self._codes: dict[str, int] = {}
         """By job, the number of the code that all its vehicles were sent."""
-        self._cells, self._splitter = CellWatch(plane), Splitter(plane)
+        self._cells, self._splitter = ShardWatch(plane), Splitter(plane)
         self._listed: CellList | None = None
         self.repeats, self.depots = Repeats(plane.live), Depots(plane)
         self._assigned: dict[str, Told] = {}
@@ -91,7 +91,7 @@ class Orders:
         """Tell the nodes of each job whether they are to train, vehicles which cells there are,
         and depots to check in, if there is news.
         """
-        self._list_cells()
+        self._list_shards()
         if self._live.broker_error:
             return
         if calls := self.depots.calls():
@@ -110,7 +110,7 @@ class Orders:
             self._connection.publish((Outgoing(topic, pack(order), retain=True),))
             self._announced[job.name] = order
 
-    def _list_cells(self) -> None:
+    def _list_shards(self) -> None:
         cells = self._cells.poll()
         if cells is None or self._live.broker_error:
             return

@@ -12,7 +12,7 @@ from sqlalchemy import select, update
 from sqlalchemy.exc import SQLAlchemyError
 
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.tables import Job, ListOfCells, Node
+from hetertrain_cloud.control.db.tables import Job, Node, ShardList
 from hetertrain_core.base.logging import get_logger
 from hetertrain_core.identity.signing import Check
 from hetertrain_core.link.held_orders import Numbered, is_authentic
@@ -24,7 +24,7 @@ NUMBER_MAX = 1 << 48
 _COLUMNS = {
     "node": (Node.name, Node.message_number),
     "job": (Job.name, Job.order_number),
-    "cells": (ListOfCells.id, ListOfCells.number),
+    "cells": (ShardList.id, ShardList.number),
 }
 
 

@@ -20,7 +20,7 @@ from sqlalchemy import Text, cast, select, update
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.db.database import BATCH
-from hetertrain_cloud.control.db.tables import Cell, Job, Node
+from hetertrain_cloud.control.db.tables import Job, Node, Shard
 from hetertrain_cloud.control.jobs.split import Contest, Group, Options
 from hetertrain_cloud.control.nodes.live import Seen
 from hetertrain_cloud.control.nodes.share import STORED, Share, is_awake
@@ -78,7 +78,7 @@ class Splitter:
         self, transaction: Transaction, jobs: Sequence[Job], names: Collection[str] | None
     ) -> None:
         """Read the named nodes again. None reads all, and is required after a job has changed."""
-        now, self._cells = self._plane.now(), list(transaction.scalars(select(Cell.name)))
+        now, self._cells = self._plane.now(), list(transaction.scalars(select(Shard.name)))
         excluded = {job.name: frozenset(job.excluded or ()) for job in jobs}
         if names is None or excluded != self._excluded:
             self._take_jobs(jobs)

@@ -30,8 +30,8 @@ from hetertrain_lab.sim.learning.parked_trainer import ParkedTrainer
 from hetertrain_lab.sim.learning.step_log import StepLog
 from hetertrain_lab.sim.network import Clock
 from hetertrain_lab.sim.scenario import Learning, is_attacker
+from hetertrain_vehicle.trainer.commands import carry_out_command
 from hetertrain_vehicle.trainer.optimizer.schedules import Progress
-from hetertrain_vehicle.trainer.orders import train_order
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 SYNTHETIC_EXAMPLES = 100
@@ -63,7 +63,7 @@ class SyntheticLearner:
         self._local = vector.copy()
 
     def train(self, command: TrainCommand, vector: Vector, anchor: Vector | None) -> Trained:
-        """Stand in for ``train_order``, without a task, an optimiser or a loss."""
+        """Stand in for ``carry_out_command``, without a task, an optimiser or a loss."""
         if command.has_start:
             self.load(vector, np.asarray(command.integers, np.int64))
         if anchor is not None:
@@ -378,7 +378,7 @@ class SimulatedTrainer:
         self.interrupt()
         self._is_halted = True
 
-    def order(self, command: TrainCommand, vector: Memory) -> None:
+    def command(self, command: TrainCommand, vector: Memory) -> None:
         """Begin to train."""
         self._command, self._vector, self._version = command, vector, self.version()
         self._began_at = self.clock.now
@@ -442,7 +442,9 @@ class SimulatedTrainer:
         self.on_trained(replace(report, seconds=steps * self._each, cpu_seconds=0.0))
 
     def _train(self, learner: Learner, command: TrainCommand, vector: Vector) -> Trained:
-        """Carry out an order as ``train_order`` does, which replaces the model in ``vector``."""
+        """Carry out an order as ``carry_out_command`` does, which replaces the model in
+        ``vector``.
+        """
         if isinstance(learner, Attacker):
             if command.has_start:
                 learner.load(vector, np.asarray(command.integers, np.int64), self._version)
@@ -455,4 +457,4 @@ class SimulatedTrainer:
             return learner.train(command, vector, anchor)
         learner.moment.rules = self.recipe.second_moment
         learner.batch_norms.rules = self.recipe.batch_norm
-        return train_order(learner, command, vector, anchor, skips=False)
+        return carry_out_command(learner, command, vector, anchor, skips=False)

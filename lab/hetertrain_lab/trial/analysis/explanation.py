@@ -171,7 +171,7 @@ def explain(run: FleetRun, pooled: float, references: References) -> Explanation
     control = Control(is_lossless=True)
     compression = chain.remove(COMPRESSION, control, "the job does not compress" * is_dense)
     remedies = {name: texts[2] for name, texts in TEXTS.items()}
-    if _lag_updates(run, chain.newest) <= LAG_UPDATES:
+    if _stale_updates(run, chain.newest) <= LAG_UPDATES:
         remedies[COMPRESSION] = PASSING_LAG
     control = replace(chain.control, is_equal=True)
     is_equal = run.probe.settings.equal_hardware
@@ -195,7 +195,7 @@ def explain(run: FleetRun, pooled: float, references: References) -> Explanation
     return Explanation(run.figure, pooled, tuple(found))
 
 
-def _lag_updates(run: FleetRun, lossless: Scale) -> float:
+def _stale_updates(run: FleetRun, lossless: Scale) -> float:
     """Return by how many updates of each vehicle a fleet lags behind a ``lossless`` one."""
     best = run.scale.best()
     at = next((at for at, value in lossless.curve if lossless.lead(value, best) >= 0), inf)

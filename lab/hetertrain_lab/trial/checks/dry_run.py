@@ -17,11 +17,11 @@ from warnings import catch_warnings
 
 from hetertrain._sandbox.dry_run import (
     PASS_FOLDER,
-    Rehearsal,
-    Rehearsed,
+    DryRun,
+    DryRunResult,
     fetch_hub_files,
-    rehearse,
-    rehearse_here,
+    run_dry,
+    run_dry_here,
 )
 from hetertrain._sandbox.sandbox import weaknesses
 from hetertrain._task import Node
@@ -56,7 +56,7 @@ def library_findings(reference: str) -> list[Finding]:
     return _announced([suspicion("library_unchecked", text) for text in unchecked])
 
 
-def rehearsal_findings(
+def dry_run_findings(
     reference: str,
     parameters: Mapping[str, Any],
     node: Node,
@@ -71,7 +71,7 @@ def rehearsal_findings(
     """
     with tempfile.TemporaryDirectory(prefix="hetertrain-rehearsal-") as name:
         folder, findings = Path(name), []
-        plain = Rehearsal(
+        plain = DryRun(
             task=reference,
             code=None,
             scratch=folder / "plain",
@@ -81,14 +81,14 @@ def rehearsal_findings(
         )
         if reference.startswith(f"{IN_MEMORY}:"):
             with exporter_silenced():
-                found = rehearse_here(plain, run_stages)
+                found = run_dry_here(plain, run_stages)
         elif weak := weaknesses(allow_older_landlock=True):
             text = f"the dry run did not use a vehicle's sandbox ({weak[0]})"
             findings.append(suspicion("sandbox_unavailable", text))
-            found = rehearse(plain)
+            found = run_dry(plain)
         elif (found := _in_sandbox(plain, folder, original)).failure:
             sys.stderr.write("Dry run: retrying without the sandbox\n")
-            if not (outside := rehearse(plain)).failure:
+            if not (outside := run_dry(plain)).failure:
                 # A task that finds its own data may find a vehicle's, or be installed there.
                 is_proven = found.is_certain and (
                     node.data_directory or PASS_FOLDER in found.failure
@@ -130,7 +130,7 @@ def _refusal(reference: str, failure: str) -> str:
     return text + f". If it needs files that lie beside it, {PASS_FOLDER}" * is_file
 
 
-def _in_sandbox(plan: Rehearsal, folder: Path, original: Path | None) -> Rehearsed:
+def _in_sandbox(plan: DryRun, folder: Path, original: Path | None) -> DryRunResult:
     if original is not None and plan.node is not None:
         plan = replace(plan, node=replace(plan.node, data_directory=original))
     try:
@@ -141,17 +141,17 @@ def _in_sandbox(plan: Rehearsal, folder: Path, original: Path | None) -> Rehears
             found = _packaged(plan, folder / "with-hub-files", fetched)
             found = replace(found, findings=(HUB_FILES, *found.findings))
     except (OSError, TaskError) as error:
-        return Rehearsed(failure=str(error))
+        return DryRunResult(failure=str(error))
     return found
 
 
-def _packaged(plan: Rehearsal, folder: Path, hub_files: dict[str, Path]) -> Rehearsed:
+def _packaged(plan: DryRun, folder: Path, hub_files: dict[str, Path]) -> DryRunResult:
     source, module, class_name = locate(plan.task)
     with tempfile.NamedTemporaryFile() as file:
         write_archive(file, files_of(source) | hub_files)
         file.flush()
         unpack_archive(Path(file.name), folder / "code")
     task = f"{module}:{class_name}"
-    return rehearse(
+    return run_dry(
         replace(plan, task=task, code=folder / "code", scratch=folder / "scratch", source=source)
     )

@@ -25,7 +25,7 @@ from torch.overrides import TorchFunctionMode
 
 from hetertrain._task.failures import code_of
 from hetertrain_lab.trial.fits.differences import Fit
-from hetertrain_lab.trial.fits.watch import Site, Watch, is_installed
+from hetertrain_lab.trial.fits.watch import FitPlace, Watch, is_installed
 
 SAMPLE_ROWS, VALUES_MAX, CLASSES_MAX = 256, 1 << 20, 1 << 16
 _METHODS = frozenset(("fit", "fit_transform", "partial_fit", "transform"))
@@ -35,7 +35,7 @@ _DISTINCT = (set, frozenset, dict, KeysView)
 _current: ContextVar[Watch | None] = ContextVar("watch", default=None)
 """A module that is imported during a watch may keep a wrapper, which then only passes calls on."""
 
-Handler = Callable[[Watch, Site, Any, tuple[Any, ...], dict[str, Any]], Any]
+Handler = Callable[[Watch, FitPlace, Any, tuple[Any, ...], dict[str, Any]], Any]
 """Gets a call's result and arguments, and returns the result for the caller."""
 
 
@@ -113,7 +113,7 @@ def _watched(function: Any, name: str, handle: Handler, *, is_explicit: bool = F
         if watch is None or watch.is_busy or not (frame := watch.caller(is_direct=True)):
             return function(*arguments, **options)
         subject = str(_names(arguments[0])) if arguments else ""
-        site = Site(frame.f_code.co_filename, frame.f_lineno, name, subject, is_explicit)
+        site = FitPlace(frame.f_code.co_filename, frame.f_lineno, name, subject, is_explicit)
         with watch.busy():
             return handle(watch, site, function(*arguments, **options), arguments, options)
 
@@ -197,7 +197,7 @@ def _call_estimator(
         if name == "partial_fit" and site is not None:
             watch.fits[site].pop()
         kind, subject = type(estimator).__name__, str(_names(given))
-        site = Site(frame.f_code.co_filename, frame.f_lineno, kind, subject)
+        site = FitPlace(frame.f_code.co_filename, frame.f_lineno, kind, subject)
         watch.estimators[id(estimator)] = estimator, site
         watch.record(site, partial(_fit_of, estimator, given))
         if site == watch.altered and isinstance(vars(estimator).get("scale_"), np.ndarray):
@@ -228,7 +228,7 @@ def _fit_of(estimator: Any, given: Any) -> Fit:
     )
 
 
-def _on_factorize(watch: Watch, site: Site, result: Any, arguments: Any, _options: Any) -> Any:
+def _on_factorize(watch: Watch, site: FitPlace, result: Any, arguments: Any, _options: Any) -> Any:
     codes, classes = result
     _record_classes(watch, site, classes, _names(arguments[0]) if arguments else [])
     if site != watch.altered:
@@ -238,13 +238,13 @@ def _on_factorize(watch: Watch, site: Site, result: Any, arguments: Any, _option
     return _next_codes(codes, len(classes), watch), classes[order]
 
 
-def _on_codes(watch: Watch, site: Site, result: Any, arguments: Any, _options: Any) -> Any:
-    site = Site(site.file, site.line, site.name, str(_names(result)))
+def _on_codes(watch: Watch, site: FitPlace, result: Any, arguments: Any, _options: Any) -> Any:
+    site = FitPlace(site.file, site.line, site.name, str(_names(result)))
     _record_classes(watch, site, classes := arguments[0].categories, [])
     return _next_codes(result, len(classes), watch) if site == watch.altered else result
 
 
-def _on_dummies(watch: Watch, site: Site, result: Any, arguments: Any, options: Any) -> Any:
+def _on_dummies(watch: Watch, site: FitPlace, result: Any, arguments: Any, options: Any) -> Any:
     given = arguments[0] if arguments else options["data"]
     new = [name for name in result.columns if name not in getattr(given, "columns", ())]
     _record_classes(watch, site, new, [])
@@ -254,7 +254,7 @@ def _on_dummies(watch: Watch, site: Site, result: Any, arguments: Any, options: 
     return result[[*result.columns[: -len(new)], *new[1:], new[0]]]
 
 
-def _on_unique(watch: Watch, site: Site, result: Any, arguments: Any, _options: Any) -> Any:
+def _on_unique(watch: Watch, site: FitPlace, result: Any, arguments: Any, _options: Any) -> Any:
     """A task may number the values itself. A repeated first one raises each of its codes."""
     _record_classes(watch, site, result, _names(arguments[0]))
     if site != watch.altered:
@@ -265,7 +265,9 @@ def _on_unique(watch: Watch, site: Site, result: Any, arguments: Any, _options: 
     return [result[each] for each in order] if isinstance(result, list) else result[order]
 
 
-def _on_array_unique(watch: Watch, site: Site, result: Any, arguments: Any, options: Any) -> Any:
+def _on_array_unique(
+    watch: Watch, site: FitPlace, result: Any, arguments: Any, options: Any
+) -> Any:
     """With ``return_inverse``, NumPy and PyTorch return the codes too."""
     if not isinstance(result, tuple):
         return _on_unique(watch, site, result, arguments, options)
@@ -275,11 +277,11 @@ def _on_array_unique(watch: Watch, site: Site, result: Any, arguments: Any, opti
     return (classes, codes, *result[2:])
 
 
-def _record_classes(watch: Watch, site: Site, classes: Any, names: list[object]) -> None:
+def _record_classes(watch: Watch, site: FitPlace, classes: Any, names: list[object]) -> None:
     watch.record(site, lambda: Fit(rows=0, names=names, classes=[_listed(classes)]))
 
 
-def _on_statistic(watch: Watch, site: Site, result: Any, arguments: Any, options: Any) -> Any:
+def _on_statistic(watch: Watch, site: FitPlace, result: Any, arguments: Any, options: Any) -> Any:
     """Record the scaler that a standard deviation or a maximum would be a part of."""
     values = result[0] if isinstance(result, tuple) else result
     watch.record(site, lambda: _scaler_of(site, values, arguments, options))
@@ -294,7 +296,7 @@ def _on_statistic(watch: Watch, site: Site, result: Any, arguments: Any, options
     return type(result)((altered, result[1])) if isinstance(result, tuple) else altered
 
 
-def _scaler_of(site: Site, result: Any, arguments: Any, options: Any) -> Fit:
+def _scaler_of(site: FitPlace, result: Any, arguments: Any, options: Any) -> Fit:
     columns, rows = _columns_of(result, arguments, options)
     if site.name == "max":
         centre = np.nanmin(columns, axis=0)

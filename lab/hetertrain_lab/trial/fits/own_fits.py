@@ -32,7 +32,7 @@ from hetertrain_core.learning.layout import matches
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
 from hetertrain_lab.trial.fits.differences import Difference, Fit, differences
 from hetertrain_lab.trial.fits.libraries import TensorStatistics, watching
-from hetertrain_lab.trial.fits.watch import CALLS_MAX, Site, Watch
+from hetertrain_lab.trial.fits.watch import CALLS_MAX, FitPlace, Watch
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 BATCHES, STEPS, VALUES_MAX = 4, 2, 1 << 12
@@ -69,7 +69,7 @@ class _Load:
     rows: Rows
     outcome: list[float] | None
     """The first losses and the sums of the weights after them; None if they are not known."""
-    sites: set[Site]
+    sites: set[FitPlace]
 
 
 @dataclass(slots=True)
@@ -77,11 +77,11 @@ class OwnFits:
     """Compares the fits of a trial's vehicles, one vehicle after the other."""
 
     fleet: FleetTask
-    _usual: dict[tuple[Site, int], tuple[str, Fit]] = field(default_factory=dict)
+    _usual: dict[tuple[FitPlace, int], tuple[str, Fit]] = field(default_factory=dict)
     """The fit that later ones are compared with, and its vehicle, by its site and call."""
-    _calls: dict[Site, int] = field(default_factory=dict)
-    _per_example: set[Site] = field(default_factory=set)
-    _suspects: dict[Site, _Suspect] = field(default_factory=dict)
+    _calls: dict[FitPlace, int] = field(default_factory=dict)
+    _per_example: set[FitPlace] = field(default_factory=set)
+    _suspects: dict[FitPlace, _Suspect] = field(default_factory=dict)
     _loads_left: int = LOADS_MAX
     _unaltered: dict[str, _Load | None] = field(default_factory=dict)
 
@@ -142,7 +142,7 @@ class OwnFits:
                 elif sum(map(len, fit.classes)) > sum(map(len, usual.classes)):
                     self._usual[site, call] = name, fit
 
-    def _test(self, site: Site, suspect: _Suspect) -> Finding | None:
+    def _test(self, site: FitPlace, suspect: _Suspect) -> Finding | None:
         """Describe the largest of a site's differences that reaches the model, by bisection."""
         usual, left = self._load_unaltered(suspect.node), suspect.differences
         if usual is None or site not in usual.sites:  # The batches are random, or cached.
@@ -158,7 +158,9 @@ class OwnFits:
         is_proven = suspect.is_of_classes and usual.outcome is not None
         return _describe(site, suspect, left[0]).proven_if(is_proven)
 
-    def _feeds(self, site: Site, suspect: _Suspect, among: list[Difference], usual: _Load) -> bool:
+    def _feeds(
+        self, site: FitPlace, suspect: _Suspect, among: list[Difference], usual: _Load
+    ) -> bool:
         columns = [each.column for each in among if each.column is not None]
         for wraps_codes in (False, True)[: 1 + suspect.is_of_classes]:
             watch = self._new_watch()
@@ -204,7 +206,7 @@ class OwnFits:
         return None
 
 
-def _describe(site: Site, suspect: _Suspect, difference: Difference) -> Finding:
+def _describe(site: FitPlace, suspect: _Suspect, difference: Difference) -> Finding:
     name = _SHOWN_AS.get(site.name, site.name)
     effect, remedy = CLASSES if suspect.is_of_classes else NUMBERS
     what = name if site.is_explicit or suspect.is_of_classes else f"the scaling by {name}"
@@ -249,7 +251,7 @@ def _are_equal(first: Rows, second: Rows) -> bool:
     return len(first) == len(second) and all(map(np.array_equal, first, second, strict=True))
 
 
-def _is_altered(usual: Rows, altered: Rows, site: Site, is_of_classes: bool) -> bool:
+def _is_altered(usual: Rows, altered: Rows, site: FitPlace, is_of_classes: bool) -> bool:
     """Tell whether the same rows have changed their values, in the way that the fit has."""
     if [each.shape for each in usual] != [each.shape for each in altered]:
         return False

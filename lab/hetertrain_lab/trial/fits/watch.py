@@ -28,7 +28,7 @@ _PASSED_THROUGH = (
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class FitPlace:
     """A place where a task fits something."""
 
     file: str
@@ -47,13 +47,13 @@ class Watch:
 
     package: str
     """The task's package, which counts as the user's code even if it is installed."""
-    altered: Site | None = None
+    altered: FitPlace | None = None
     columns: Collection[int] | None = None
     """The columns to alter, or None for all."""
     wraps_codes: bool = False
     """Whether the highest code of a class is altered to 0, and not to the next integer."""
-    fits: dict[Site, list[Fit | None]] = field(default_factory=dict)
-    estimators: dict[int, tuple[Any, Site]] = field(default_factory=dict)
+    fits: dict[FitPlace, list[Fit | None]] = field(default_factory=dict)
+    estimators: dict[int, tuple[Any, FitPlace]] = field(default_factory=dict)
     """The fitted transformers by their id, which holding them keeps unique."""
     is_busy: bool = False
     """Whether a watched call is running, so that further ones are the library's own."""
@@ -82,7 +82,7 @@ class Watch:
             frame = frame.f_back
         return None
 
-    def record(self, site: Site, describe: Callable[[], Fit | None]) -> None:
+    def record(self, site: FitPlace, describe: Callable[[], Fit | None]) -> None:
         """Add a fit. One that cannot be described still counts as a call."""
         fits, fit = self.fits.setdefault(site, []), None
         if len(fits) > CALLS_MAX:

@@ -12,7 +12,7 @@ from hetertrain_core.base.errors import SettingsError
 if TYPE_CHECKING:
     from hetertrain._cli.broker_check.broker_properties import Result
     from hetertrain._cli.broker_check.demand import Fleet
-    from hetertrain._cli.broker_check.load_check import Trial
+    from hetertrain._cli.broker_check.load_check import BurstTest
 
 BURST_SECONDS = 10.0
 SETUP_SECONDS = 300.0
@@ -67,7 +67,7 @@ class LoadRequest:
         return SETUP_SECONDS + 4 * self.burst_seconds
 
     @property
-    def trials(self) -> dict[str, Trial]:
+    def burst_tests(self) -> dict[str, BurstTest]:
         """The bursts, by the property that each tests."""
         from hetertrain._cli.broker_check.load_check import plan
 
@@ -80,7 +80,7 @@ class LoadRequest:
         from hetertrain_core.protocol import topics
 
         needs = demands(self.fleet, self.packet_bytes_max)
-        count, num_bytes = cost(self.trials)
+        count, num_bytes = cost(self.burst_tests)
         return {
             "needs_per_second": [{"connection": k} | asdict(need) for k, need in needs.items()],
             "bursts": {"filter": topics.burst(user), "messages_max": count, "bytes_max": num_bytes},
@@ -93,7 +93,7 @@ class LoadRequest:
         from hetertrain_core.protocol import topics
 
         needs = demands(self.fleet, self.packet_bytes_max)
-        count, num_bytes = cost(self.trials)
+        count, num_bytes = cost(self.burst_tests)
         lines = [
             f"{'one connection':26}{'sends a second':28}receives a second",
             *(f"{kind:26}{need.sends!s:27} {need.receives}" for kind, need in needs.items()),

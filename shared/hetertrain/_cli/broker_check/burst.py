@@ -12,7 +12,7 @@ from functools import partial
 from math import ceil
 
 from hetertrain._cli.broker_check.demand import Rate
-from hetertrain._cli.broker_check.stepwise_client import TrialClient
+from hetertrain._cli.broker_check.stepwise_client import StepwiseClient
 from hetertrain_core.protocol.link_events import Outgoing
 from hetertrain_core.transport import mqtt
 
@@ -100,7 +100,7 @@ class Burst:
     """One burst. It takes over its clients' events, and closes their connections at its end."""
 
     def __init__(
-        self, load: Load, senders: Sequence[TrialClient], receivers: dict[str, TrialClient]
+        self, load: Load, senders: Sequence[StepwiseClient], receivers: dict[str, StepwiseClient]
     ) -> None:
         """Spread ``load`` over connected clients; ``receivers`` are keyed by their topics."""
         self._load, self._senders, self._topics = load, senders, list(receivers)

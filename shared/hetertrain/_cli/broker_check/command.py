@@ -91,7 +91,9 @@ def _run(arguments: argparse.Namespace) -> int:
         load = replace(load, packet_bytes_max=check.packet_bytes_max)
         sys.stderr.write(f"{load.text(user)}\n")
         with Console(stderr=True).status("") as status:
-            results |= check.run_load(results, load.trials, lambda n: status.update(f"Testing {n}"))
+            results |= check.run_load(
+                results, load.burst_tests, lambda n: status.update(f"Testing {n}")
+            )
     broker = f"{endpoint.host}:{endpoint.port}"
     notes = [] if load is None else broker_load.notes(results)
     if arguments.json:

@@ -17,7 +17,7 @@ from math import ceil, inf
 from hetertrain._cli.broker_check.broker_properties import Outcome, Result
 from hetertrain._cli.broker_check.burst import BACKLOG_SECONDS, Burst, Load, Record
 from hetertrain._cli.broker_check.demand import Fleet, Rate, demands, size_text
-from hetertrain._cli.broker_check.stepwise_client import TrialClient
+from hetertrain._cli.broker_check.stepwise_client import StepwiseClient
 from hetertrain_core.base.errors import LinkError
 from hetertrain_core.protocol import topics
 from hetertrain_core.transport import mqtt
@@ -39,7 +39,7 @@ OTHER_MESSAGES_MAX = 300
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
+class BurstTest:
     """The burst that tests one property."""
 
     load: Load
@@ -64,7 +64,7 @@ class Path:
     """How many unacknowledged messages a sender may have."""
 
 
-def plan(fleet: Fleet, seconds: float, packet_bytes_max: int | None = None) -> dict[str, Trial]:
+def plan(fleet: Fleet, seconds: float, packet_bytes_max: int | None = None) -> dict[str, BurstTest]:
     """Return the trials for a fleet, by the names of ``LOAD_PROPERTIES``.
 
     Args:
@@ -78,13 +78,13 @@ def plan(fleet: Fleet, seconds: float, packet_bytes_max: int | None = None) -> d
     senders = min(ceil(_ratio(receives, sends)), PEERS)
     receivers = min(ceil(_ratio(sends, receives)), PEERS)
     return {
-        "send_rate": Trial(_load(sends, seconds), sends, num_receivers=receivers),
-        "receive_rate": Trial(_load(receives, seconds), receives, senders),
-        "queue": Trial(_load(receives, BACKLOG_SECONDS), receives, senders, pauses=True),
+        "send_rate": BurstTest(_load(sends, seconds), sends, num_receivers=receivers),
+        "receive_rate": BurstTest(_load(receives, seconds), receives, senders),
+        "queue": BurstTest(_load(receives, BACKLOG_SECONDS), receives, senders, pauses=True),
     }
 
 
-def cost(trials: dict[str, Trial]) -> tuple[int, int]:
+def cost(trials: dict[str, BurstTest]) -> tuple[int, int]:
     """Return the most messages and payload bytes that the bursts of these trials publish."""
     loads = [trial.load for trial in trials.values() for _ in range(trial.runs_max)]
     return sum(load.count for load in loads), sum(load.num_bytes for load in loads)
@@ -107,11 +107,11 @@ def _load(rate: Rate, seconds: float) -> Load:
 class LoadCheck:
     """Runs trials on connections and topics of their own."""
 
-    def __init__(self, client: Callable[..., TrialClient], user: str, ends_at: float) -> None:
+    def __init__(self, client: Callable[..., StepwiseClient], user: str, ends_at: float) -> None:
         """``client(*filters)`` makes a client. No burst outlasts the monotonic time ``ends_at``."""
         self._client, self._user, self._ends_at = client, user, ends_at
 
-    def run(self, trial: Trial) -> Result:
+    def run(self, trial: BurstTest) -> Result:
         """Send a trial's burst, and judge the broker by it."""
         try:
             path = self._measure_path()
@@ -140,7 +140,7 @@ class LoadCheck:
                 raise LinkError("acl", "acknowledged, but not delivered", "")
             return Path(seconds, client.connection.window)
 
-    def _burst(self, trial: Trial, path: Path, num_senders: int, num_receivers: int) -> Record:
+    def _burst(self, trial: BurstTest, path: Path, num_senders: int, num_receivers: int) -> Record:
         with ExitStack() as stack:
             heard = [self._new_topic() for _ in range(num_receivers)]
             receivers = {topic: stack.enter_context(self._client(topic)) for topic in heard}
@@ -156,7 +156,7 @@ class LoadCheck:
             return burst.run(seconds, path.round_trip_seconds, pauses=trial.pauses)
 
 
-def judge(trial: Trial, path: Path, record: Record, spread: Callable[[], Record]) -> Result:
+def judge(trial: BurstTest, path: Path, record: Record, spread: Callable[[], Record]) -> Result:
     """Return what a burst shows; ``spread`` repeats it over several connections if necessary."""
     load = trial.load
     if fault := _fault(record):

@@ -18,8 +18,8 @@ from hetertrain._cli.broker_check.broker_properties import (
     Outcome,
     Result,
 )
-from hetertrain._cli.broker_check.load_check import LoadCheck, Trial
-from hetertrain._cli.broker_check.stepwise_client import TrialClient
+from hetertrain._cli.broker_check.load_check import BurstTest, LoadCheck
+from hetertrain._cli.broker_check.stepwise_client import StepwiseClient
 from hetertrain_core.base.errors import LinkError
 from hetertrain_core.identity.signing import CLOUD_SIGNER
 from hetertrain_core.learning.tiers import TIERS
@@ -113,7 +113,7 @@ class BrokerCheck:
     def run_load(
         self,
         features: Results,
-        trials: dict[str, Trial],
+        trials: dict[str, BurstTest],
         on_progress: Callable[[str], None] = lambda _name: None,
     ) -> Results:
         """Send the bursts of ``trials``, and return a result for each of ``LOAD_PROPERTIES``.
@@ -163,20 +163,20 @@ class BrokerCheck:
 
     def _client(
         self, *hears: str, endpoint: mqtt.Endpoint | None = None, will: Outgoing | None = None
-    ) -> TrialClient:
+    ) -> StepwiseClient:
         def wait_seconds() -> float:
             return min(self._wait_seconds, self._ends_at - time.monotonic())
 
-        return TrialClient(endpoint or self._new_endpoint(), hears, wait_seconds, will)
+        return StepwiseClient(endpoint or self._new_endpoint(), hears, wait_seconds, will)
 
-    def _echo(self, client: TrialClient, topic: str = "", num_bytes: int = 16) -> bool:
+    def _echo(self, client: StepwiseClient, topic: str = "", num_bytes: int = 16) -> bool:
         """Tell whether a message to ourselves arrives unchanged."""
         topic, frame = topic or self._topic, secrets.token_bytes(num_bytes)
         client.send(topic, frame)
         heard = client.hear(frame)
         return heard is not None and heard.topic == topic
 
-    def _drain(self, client: TrialClient) -> None:
+    def _drain(self, client: StepwiseClient) -> None:
         """Return when all has arrived that the broker had for a client; a later message tells."""
         if not self._echo(client):
             raise LinkError("tcp", "a test message did not arrive", "try again")

@@ -15,7 +15,7 @@ from hetertrain_core.transport.link_error import RIGHTS_ADVICE
 STOP_SECONDS = 2.0
 
 
-class TrialClient:
+class StepwiseClient:
     """Connects when a ``with`` block begins, and disconnects when it ends."""
 
     def __init__(

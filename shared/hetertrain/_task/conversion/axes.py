@@ -9,7 +9,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from hetertrain._task.conversion.probe import Axis, Owners, Probe, Site, Tensors
+from hetertrain._task.conversion.probe import Axis, ModelAxis, Owners, Probe, Tensors
 from hetertrain._task.conversion.report import HOOK, refusal
 from hetertrain._task.names import Names, moved, positions
 from hetertrain_core.base.text import first_of
@@ -64,7 +64,7 @@ class Moves:
     """How the axes of a model's tensors, inputs and outputs change."""
 
     tensors: dict[Axis, Move] = field(default_factory=dict)
-    sites: dict[Site, Move] = field(default_factory=dict)
+    sites: dict[ModelAxis, Move] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     is_probed: bool = True
     """False: the axes of the named signals or classes are known only by their lengths."""
@@ -122,7 +122,7 @@ class AxisSearch:
             self._check(move)
         return self._moves
 
-    def _follow(self, kind: Kind, sites: Sequence[Site]) -> Move | None:
+    def _follow(self, kind: Kind, sites: Sequence[ModelAxis]) -> Move | None:
         """Record the axes that follow the signals or the classes; return their named change."""
         before, now = getattr(self._before, kind), getattr(self._now, kind)
         if not (before and now):
@@ -146,7 +146,7 @@ class AxisSearch:
         self._moves.is_probed &= any(each.kind == kind for each in self._moves.tensors.values())
         return move
 
-    def _follow_last(self, move: Move, sites: Iterable[Site]) -> None:
+    def _follow_last(self, move: Move, sites: Iterable[ModelAxis]) -> None:
         """Follow classes that come after other values on their axis, as behind a detector's box."""
         for site in sites:
             others = site.length - len(move.sources)
@@ -156,7 +156,7 @@ class AxisSearch:
                 self._add(axes, site, longer)
                 self._moves.notes.append(f"assumed that the classes follow {others} other outputs")
 
-    def _follow_unnamed(self, kind: Kind, sites: Iterable[Site]) -> None:
+    def _follow_unnamed(self, kind: Kind, sites: Iterable[ModelAxis]) -> None:
         """Without names on both sides, only new entries at the end can be placed."""
         for site in sites:
             owners = self._probe.owners(site)
@@ -193,7 +193,7 @@ class AxisSearch:
                 problem = f"the new {kind} are not the last, as the values of tensor {name!r} show"
                 raise refusal(problem, _name(kind))
 
-    def _follow_echo(self, signals: Move, outputs: Iterable[Site]) -> None:
+    def _follow_echo(self, signals: Move, outputs: Iterable[ModelAxis]) -> None:
         """Let an output that has the input's shape follow the signals, as an autoencoder's does."""
         if signals.is_appended:
             return
@@ -215,7 +215,7 @@ class AxisSearch:
                     "assumed that the output follows the signals, because it has their shape"
                 ]
 
-    def _fitting(self, site: Site, move: Move, others: int = 0) -> dict[Axis, Move]:
+    def _fitting(self, site: ModelAxis, move: Move, others: int = 0) -> dict[Axis, Move]:
         """Return the moves of the axes that follow a site, unless the old shapes contradict one."""
         owners: Owners = self._probe.owners(site)
         moves = {axis: _spread(move, each, others) for axis, each in owners.items()}
@@ -227,7 +227,7 @@ class AxisSearch:
         return moves
 
     def _add(
-        self, axes: Mapping[Axis, Move], site: Site | None = None, move: Move | None = None
+        self, axes: Mapping[Axis, Move], site: ModelAxis | None = None, move: Move | None = None
     ) -> None:
         for axis, each in axes.items():
             if self._moves.tensors.setdefault(axis, each).sources != each.sources:

@@ -29,7 +29,7 @@ Tensors = Mapping[str, Tensor]
 Axis = tuple[str, int]
 """A tensor's name, and one of its dimensions."""
 Owners = dict[Axis, Tensor]
-"""For each entry of an axis, the one position of a ``Site`` that it belongs to, or else -1."""
+"""For each entry of an axis, the one position of a ``ModelAxis`` that it belongs to, or else -1."""
 STATISTICS = ("running_mean", "running_var")
 """PyTorch computes no gradient for these."""
 GATES = frozenset({"relu", "relu6", "hardtanh", "hardswish", "hardsigmoid", "clamp", "threshold"})
@@ -39,7 +39,7 @@ SCALES = (1.0, 0.1, 30.0)
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class ModelAxis:
     """An axis of one of a model's inputs or outputs."""
 
     is_input: bool
@@ -79,7 +79,7 @@ class Probe:
                     for each in self._example.copies()
                 ]
 
-    def add_draws(self, site: Site, centre: Tensor) -> None:
+    def add_draws(self, site: ModelAxis, centre: Tensor) -> None:
         """Add random inputs around ``centre``, which has one value for each position of a site."""
         for draw in islice(self._draws(), 0, None, 2):
             shape = [-1 if axis == site.axis else 1 for axis in range(draw[site.number].dim())]
@@ -114,16 +114,16 @@ class Probe:
         leaves = _pytree.tree_leaves(result)
         return [each for each in leaves if torch.is_tensor(each) and each.is_floating_point()]
 
-    def sites(self, *, is_input: bool) -> list[Site]:
+    def sites(self, *, is_input: bool) -> list[ModelAxis]:
         """List the axes of the float inputs, or of the outputs, other than the first of each."""
         return [
-            Site(is_input, number, axis, each.shape[axis])
+            ModelAxis(is_input, number, axis, each.shape[axis])
             for number, each in enumerate(self.draws[0] if is_input else self.outputs)
             for axis in range(1, each.dim())
             if each.is_floating_point()
         ]
 
-    def owners(self, site: Site) -> Owners:
+    def owners(self, site: ModelAxis) -> Owners:
         """Return the tensors' axes that have entries of their own for each position of a site."""
         if site.is_input:
             found = _decode(site.length, lambda marked: self._readers(site, marked))
@@ -137,12 +137,12 @@ class Probe:
                     found[statistic, axis] = owners
         return found
 
-    def reading(self, site: Site, position: int) -> set[str]:
+    def reading(self, site: ModelAxis, position: int) -> set[str]:
         """Name the tensors that multiply something computed from one position of an input."""
         found = self._readers(site, torch.tensor([position]))
         return {name for name, each in found.items() if each.isnan().any()}
 
-    def _readers(self, site: Site, marked: Tensor) -> Tensors:
+    def _readers(self, site: ModelAxis, marked: Tensor) -> Tensors:
         """Return gradients that are NaN where a tensor multiplies one of the marked inputs."""
         leaves, inputs = self._leaves(self.built), list(self.draws[0])
         source = inputs[site.number].index_fill(site.axis, marked, nan).requires_grad_()
@@ -161,7 +161,7 @@ class Probe:
             leaves[name].data.index_fill_(axis, torch.isin(owners, marked).nonzero()[:, 0], nan)
         return _gradients(total, leaves)
 
-    def _writers(self, site: Site, marked: Tensor) -> Tensors:
+    def _writers(self, site: ModelAxis, marked: Tensor) -> Tensors:
         """Return gradients that are NaN where a tensor affects one of the marked outputs."""
         leaves = self._leaves(self.built)
         output = self.run(leaves, self.draws[0], {site.length}, is_open=True)[site.number]

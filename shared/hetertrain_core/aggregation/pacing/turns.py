@@ -198,7 +198,7 @@ class Turns:
         self.spending.budget = Budget(*above.budget) if above.budget else None
         if above.sent_at:
             self.epoch = above.sent_at - now
-        self.on_decay(above.decayed_at, now)
+        self.on_degradation(above.decayed_at, now)
         self._changed(now)
 
     def on_uplink(self, now: float, *, is_up: bool) -> None:
@@ -235,7 +235,7 @@ class Turns:
         self.roster.votes = replace(self.roster.votes, short=0)
         self._changed(now)
 
-    def on_decay(self, decayed_at: int, now: float) -> None:
+    def on_degradation(self, decayed_at: int, now: float) -> None:
         """Resume training if the job's release has newly decayed.
 
         Args:

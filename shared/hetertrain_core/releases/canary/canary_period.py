@@ -80,7 +80,7 @@ GAPS_MAX = 10.0
 """So many of the program's usual gaps between reports are still no silence."""
 
 
-class Trial(BaseModel):
+class CanaryPeriod(BaseModel):
     """How one release did in this vehicle."""
 
     seconds: float = 0.0
@@ -215,7 +215,7 @@ class Trial(BaseModel):
             return recent, sum(each.seconds for each in self.recent.blocks)
         return lifetime, self.seconds
 
-    def fix_baseline(self, rule: WatchRule, before: Trial) -> None:
+    def fix_baseline(self, rule: WatchRule, before: CanaryPeriod) -> None:
         """Settle what ``current`` means after the pass.
 
         It is the old model's error, in its own trial ``before`` or in this one's pairs, whichever
@@ -253,7 +253,7 @@ class Trial(BaseModel):
         value, seconds = (rule.limit, inf) if rule.limit is not None else self.baseline or (None, 0)
         return None if value is None else self.recent.window(rule.limit_for(value), seconds)
 
-    def _margin(self, rule: WatchRule, before: Trial, current: float) -> float:
+    def _margin(self, rule: WatchRule, before: CanaryPeriod, current: float) -> float:
         """Return by how much the mean must miss the limit to end the trial early."""
         known = (each.recent for each in (before, self) if each.recent_metric == rule.metric)
         noises = (each.noise(EARLY_SECONDS) for each in known)
@@ -265,7 +265,7 @@ class Trial(BaseModel):
         return max(float(margin), SPIKE_ERRORS * self.means.get(rule.metric, Mean()).error)
 
     def judge_outputs(
-        self, manifest: Manifest, before: Trial, lack: Callable[[], Why]
+        self, manifest: Manifest, before: CanaryPeriod, lack: Callable[[], Why]
     ) -> Judgement | None:
         """Return the verdict of ``Disagreements.judge``, or None if ``judge`` must decide."""
         rule = WatchRule.parse(manifest.watch) if manifest.watch else None
@@ -282,7 +282,12 @@ class Trial(BaseModel):
         return found
 
     def judge(
-        self, manifest: Manifest, before: Trial, *, is_alone: bool = False, is_new: bool = False
+        self,
+        manifest: Manifest,
+        before: CanaryPeriod,
+        *,
+        is_alone: bool = False,
+        is_new: bool = False,
     ) -> Judgement:
         """Renew the comparison, and return the verdict that the evidence allows now.
 
@@ -326,7 +331,13 @@ class Trial(BaseModel):
         return Judgement(None, found.why, found.codes)
 
     def _weigh(
-        self, rule: WatchRule, before: Trial, manifest: Manifest, *, is_alone: bool, is_new: bool
+        self,
+        rule: WatchRule,
+        before: CanaryPeriod,
+        manifest: Manifest,
+        *,
+        is_alone: bool,
+        is_new: bool,
     ) -> Judgement:
         """Judge the reported values, by the best kind of evidence that there is."""
         here, current = self.means.get(rule.metric, Mean()), before.usual(rule)[0]
@@ -356,7 +367,7 @@ class Trial(BaseModel):
             margin = max(margin, least) + abs(current.value - own.active)
         return self._by_comparison(rule, own, margin, is_alone=is_alone)
 
-    def _by_limit(self, rule: WatchRule, before: Trial, reports_min: int) -> Judgement:
+    def _by_limit(self, rule: WatchRule, before: CanaryPeriod, reports_min: int) -> Judgement:
         """Judge a new task by its ``widened`` rule. A comparison whose pairs have ended closes."""
         if last := Paired.from_bytes(bytes.fromhex(self.shown)):
             self.shown, self.is_open = replace(last, is_open=False).to_bytes().hex(), False
@@ -380,7 +391,7 @@ class Trial(BaseModel):
         is_rare &= self.pairs.num < reports_min and self.measured_seconds > PATIENCE * rule.seconds
         return bool(self.is_good) or not (is_stale or is_rare)
 
-    def _unpaired(self, rule: WatchRule, before: Trial) -> Paired:
+    def _unpaired(self, rule: WatchRule, before: CanaryPeriod) -> Paired:
         """Compare the reports with the previous release's, or counts with a fixed limit."""
         # The worse of two means, as in ``usual``, would bias the fleet's ratio.
         here, current = self.means[rule.metric], before.means.get(rule.metric, Mean())

@@ -208,7 +208,7 @@ class FleetError:
 
 
 @dataclass(frozen=True, slots=True)
-class FieldVerdict:
+class ProductionVerdict:
     """What the fleet's windows say about a release."""
 
     error: FleetError = FleetError()
@@ -235,9 +235,9 @@ def summarise(windows: Collection[Window], sign: str) -> FleetError:
     )
 
 
-def judge_field(
+def judge_production(
     windows: Mapping[str, Window], sign: str, *, num_vehicles: int, was_decayed: bool
-) -> FieldVerdict:
+) -> ProductionVerdict:
     """Judge a release by its vehicles' windows.
 
     Args:
@@ -249,7 +249,7 @@ def judge_field(
     """
     judged = {node: each for node, each in windows.items() if sign and each.limit is not None}
     if not judged:
-        return FieldVerdict(summarise(windows.values(), ""), is_decayed=was_decayed)
+        return ProductionVerdict(summarise(windows.values(), ""), is_decayed=was_decayed)
     excesses = {node: _excess(each, sign) for node, each in judged.items()}
     broken = _broken_from_the_start(judged, sign)
     outliers = broken | _outliers(judged, excesses, sign)
@@ -258,10 +258,10 @@ def judge_field(
     sound = {node: each for node, each in judged.items() if node not in outliers}
     error, named = summarise(sound.values(), sign), tuple(sorted(outliers))
     if len(judged) < min(2, num_vehicles):
-        return FieldVerdict(error, named, is_decayed=was_decayed)
+        return ProductionVerdict(error, named, is_decayed=was_decayed)
     breaks = 2 * error.breaking > error.vehicles
     is_decayed = breaks and (was_decayed or _is_sure([excesses[node] for node in sound]))
-    return FieldVerdict(error, named, breaks, is_decayed)
+    return ProductionVerdict(error, named, breaks, is_decayed)
 
 
 def _is_sure(excesses: Collection[tuple[float, float]]) -> bool:

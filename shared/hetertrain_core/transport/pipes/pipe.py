@@ -151,7 +151,7 @@ class AgentEnd:
         self._size = ready.size
         self._can_share, self._adapts = ready.shares_memory, ready.adapts
 
-    def order(self, command: TrainCommand, vector: Memory) -> None:
+    def command(self, command: TrainCommand, vector: Memory) -> None:
         """Send an order, and leave ``vector`` to the trainer until it reports. A trainer that has
         ended hears nothing, and ``receive`` notices.
 

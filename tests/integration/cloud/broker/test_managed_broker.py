@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain._cli.broker_check.stepwise_client import TrialClient
+from hetertrain._cli.broker_check.stepwise_client import StepwiseClient
 from hetertrain_cloud.control.access.pki.authority import Authority, write_own
 from hetertrain_cloud.control.broker.access import CONTROL
 from hetertrain_cloud.control.settings import MANAGED_FOLDER, CloudSettings
@@ -124,9 +124,9 @@ def test_a_crash_is_explained_and_the_broker_comes_back(settings: CloudSettings)
 
 
 def test_a_reload_keeps_connections_and_the_log_names_no_client(settings, capfd) -> None:
-    def visit(name: str) -> TrialClient:
+    def visit(name: str) -> StepwiseClient:
         endpoint = settings.model_copy(update=settings.credential(CONTROL)).endpoint(name)
-        return TrialClient(endpoint, ("ht/1/cells",), lambda: WAIT_SECONDS)
+        return StepwiseClient(endpoint, ("ht/1/cells",), lambda: WAIT_SECONDS)
 
     with managed(settings) as broker, visit("driving") as driving:
         parked = visit("parked").__enter__()

@@ -14,13 +14,13 @@ from pathlib import Path
 import httpx2
 import pytest
 
-from hetertrain._cli.broker_check.stepwise_client import TrialClient
+from hetertrain._cli.broker_check.stepwise_client import StepwiseClient
 from hetertrain._sandbox.sandbox import weaknesses
 from hetertrain_cloud.control.access.pki.authority import OWN_LIFETIME
 from hetertrain_core.base.errors import LinkError
 from hetertrain_core.identity.security import load_or_make_key, utc_now
 from hetertrain_core.learning.tiers import TIERS
-from hetertrain_core.link.service import first_state, node_claim
+from hetertrain_core.link.service import first_state, instance_guard
 from hetertrain_core.link.uplink.uplink import Uplink
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.frames import pack
@@ -66,8 +66,8 @@ class Site(Production):
             session_seconds=0,
         )
 
-    def client(self, user: str, *hears: str, client_id: str = "") -> TrialClient:
-        return TrialClient(self.endpoint(user, client_id), hears, lambda: WAIT_SECONDS)
+    def client(self, user: str, *hears: str, client_id: str = "") -> StepwiseClient:
+        return StepwiseClient(self.endpoint(user, client_id), hears, lambda: WAIT_SECONDS)
 
 
 @pytest.fixture(scope="module")
@@ -129,7 +129,7 @@ def test_a_subscriber_that_leaves_fails_nobodys_publish(site: Site) -> None:
 
 def test_a_resting_node_is_noticed_without_retained_messages(site: Site) -> None:
     state = first_state(node="van.1", job="none", cell="cloud", tier="t1", role="vehicle")
-    claim = node_claim(Uplink(state, TIERS["t1"]))
+    claim = instance_guard(Uplink(state, TIERS["t1"]))
     beat = Outgoing(topics.state("van.1", "none", "cloud"), pack(state), retain=True)
     is_ready = threading.Event()
 

@@ -126,7 +126,7 @@ def test_download_promotion_and_rollback_need_no_disk_of_the_aggregator(any_clus
     cluster.post("jobs/fleet/versions/10/rollback")
     assert cluster.supervise() == {"fleet": None}
     job = cluster.aggregate("a")
-    job.publisher.mark_promoted()
+    job.publisher.mark_kept()
     job.train(0)
 
     newest = cluster.get("jobs/fleet/versions")["items"][0]

@@ -98,7 +98,7 @@ def test_a_failure_of_hours_ago_is_not_told_again_when_a_version_is_promoted(ben
     assert "job_restarted" in codes(bench)
     bench.clock.move(hours=5)
     with bench.plane.change("anna") as change:
-        jobs.promote(change, "fleet", 7)
+        jobs.keep_version(change, "fleet", 7)
     assert "job_restarted" not in codes(bench)
 
 

@@ -87,7 +87,7 @@ def test_summaries_and_tags_have_the_manuals_words(schema, operations):
     assert set(tags) == {tag["name"] for tag in schema["tags"]}
     texts = [*tags, *(operation["summary"] for operation in operations.values())]
     assert [text for text in texts if OTHER_WORDS.search(text)] == []
-    assert operations["take_back_release"]["summary"] == "Roll a release back"
+    assert operations["roll_back_release"]["summary"] == "Roll a release back"
     assert "`claims:read`" in operations["list_alerts"]["description"]
 
 

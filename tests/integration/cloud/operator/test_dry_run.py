@@ -14,14 +14,14 @@ import pytest
 from safetensors.numpy import load_file
 
 from hetertrain._sandbox import stages
-from hetertrain._sandbox.dry_run import Rehearsal, Stage, rehearse
+from hetertrain._sandbox.dry_run import DryRun, Stage, run_dry
 from hetertrain._sandbox.task_process import INITIAL_MODEL
 from hetertrain._task import Node
 from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.operator.jobs import job_requests
 from hetertrain_cloud.operator.releases import publishers
 from hetertrain_core.base.errors import FindingsError, TaskError
-from hetertrain_lab.trial.checks.dry_run import rehearsal_findings
+from hetertrain_lab.trial.checks.dry_run import dry_run_findings
 from tests.support.cloud.clients import stub_client
 from tests.support.machine.kernels import at_python_start, needs_sandbox
 
@@ -82,7 +82,7 @@ def plan(tmp_path):
         text = BASE + textwrap.indent(body, "    ")
         (code / "mine.py").write_text(text)
         node = Node(id="car", data_directory=data)
-        made = Rehearsal(task="mine:Mine", code=code, scratch=tmp_path / "scratch", node=node)
+        made = DryRun(task="mine:Mine", code=code, scratch=tmp_path / "scratch", node=node)
         line = text.partition("# here")[0].count("\n") + 1
         return replace(made, **changes), f"(mine.py:{line})"
 
@@ -252,7 +252,7 @@ def inputs(self):
     return torch.zeros(1, 3)
 """)
     shown = []
-    found = rehearse(replace(made, private_origin="origin"), shown.append)
+    found = run_dry(replace(made, private_origin="origin"), shown.append)
     assert (found.failure, found.findings, found.metrics) == ("", (), ("error",))
     assert shown == [stage for stage in Stage if stage is not Stage.CONVERT]
     assert (load_file(made.scratch / INITIAL_MODEL)["weight"] == 1).all()
@@ -273,7 +273,7 @@ def model(self, node):  # here
     model.register_buffer("columns", torch.zeros(1 if node is None else 5, dtype=torch.int64))
     return model
 """)
-    found = rehearse(replace(made, private_origin="origin"))
+    found = run_dry(replace(made, private_origin="origin"))
     (warning,) = map(str, found.findings)
     assert (found.failure, found.metrics) == ("", ("error",))
     assert warning.endswith(f"have the shapes of model(None) {place}")
@@ -344,7 +344,7 @@ def local_step(self, model, optimizer, batches, step):
 def test_a_failure_names_its_stage_the_tasks_line_and_a_remedy(plan, stage):
     body, cause, remedy = FAULTS[stage]
     made, place = plan(body)
-    found = rehearse(made)
+    found = run_dry(made)
     failure = found.failure or found.findings[-1].text
     assert failure.startswith(f"the dry run failed to {stage}: ")
     assert all(part in failure for part in (cause, place, remedy)), failure
@@ -370,7 +370,7 @@ def loss(self, model, batch):
 def inputs(self):
     return torch.zeros(2, 3)
 """)
-    last = rehearse(made).findings[-1]
+    last = run_dry(made).findings[-1]
     assert (last.code, last.severity) == ("export_failed", "error")
     assert "on real inputs from the task's batches, output 'output'" in last.text
 
@@ -379,7 +379,7 @@ def inputs(self):
 @pytest.mark.forks_tasks
 def test_a_sample_without_batches_names_the_method_that_gave_none(plan):
     made, place = plan("def train_batches(self, node):  # here\n    return []")
-    assert place in rehearse(made).failure
+    assert place in run_dry(made).failure
 
 
 @slow
@@ -389,7 +389,7 @@ def test_a_download_at_build_time_is_told_to_go_into_the_package(plan):
         url = f"http://127.0.0.1:{own.getsockname()[1]}/weights.pt"
         body = f"def model(self, node):\n    torch.hub.load_state_dict_from_url({url!r})  # here"
         made, place = plan(body, node=None)
-        failure = rehearse(made).failure
+        failure = run_dry(made).failure
     assert all(
         part in failure for part in (place, "no network", "package folder", "--hub-files")
     ), failure
@@ -414,7 +414,7 @@ def inputs(self):
 def export(self, model, directory):
     (directory / "model").write_text("converted")
 """)
-    found = rehearse(made)
+    found = run_dry(made)
     assert not found.failure
     assert all(part in str(found.findings[0]) for part in ("differs by up to 5", place))
 
@@ -424,7 +424,7 @@ def export(self, model, directory):
 def test_a_machine_without_the_export_libraries_gets_a_warning(plan, monkeypatch, tmp_path):
     made, _ = plan("def inputs(self):\n    return torch.zeros(1, 3)", node=None)
     at_python_start(monkeypatch, tmp_path, "import sys; sys.modules['onnx_ir'] = None")
-    found = rehearse(made)
+    found = run_dry(made)
     assert (found.task, found.failure) == ("mine:Mine", "")
     assert re.match("a release may fail.*onnx_ir is missing", found.findings[0].text)
     assert not found.findings[0].is_error
@@ -436,7 +436,7 @@ def test_try_goes_on_with_data_outside_the_sandbox_and_still_checks_the_export(p
     (outside := tmp_path / "rows.txt").write_text("32")
     reads = f"def examples(self, node):\n    return int(open({str(outside)!r}).read())  # here"
     made, place = plan(reads + TOO_WIDE)
-    sandbox, export = rehearsal_findings(f"{made.code}/mine.py:Mine", {}, made.node)
+    sandbox, export = dry_run_findings(f"{made.code}/mine.py:Mine", {}, made.node)
     assert all(part in sandbox.text for part in ("only outside a sandbox", place, "data_directory"))
     assert (export.code, export.severity) == ("export_failed", "error")
 
@@ -484,7 +484,7 @@ def test_a_file_that_needs_its_neighbour_is_told_to_pass_the_folder(tmp_path, li
     (tmp_path / "task.py").write_text(f"{imports}; {line}")
     (tmp_path / "car.dbc").touch()
     (tmp_path / "frames.py").touch()
-    (finding,) = rehearsal_findings(str(tmp_path / "task.py"), {}, Node(id="car"))
+    (finding,) = dry_run_findings(str(tmp_path / "task.py"), {}, Node(id="car"))
     warning = finding.text
     assert finding.is_error
     assert f"pass the folder {tmp_path} instead" in warning
@@ -516,7 +516,7 @@ def optimizer(self, model):
 @pytest.mark.forks_tasks
 def test_a_counter_that_restarts_the_schedule_at_each_ignition_is_named(plan):
     made, place = plan(COUNTS, exports=False)
-    (warning,) = (str(each) for each in rehearse(made).findings if not each.is_error)
+    (warning,) = (str(each) for each in run_dry(made).findings if not each.is_error)
     assert "restarts at each ignition" in warning
     assert warning.endswith(place)
 
@@ -524,7 +524,7 @@ def test_a_counter_that_restarts_the_schedule_at_each_ignition_is_named(plan):
 @slow
 @pytest.mark.forks_tasks
 def test_the_dry_run_lists_the_state_that_was_declared_or_found(plan, capsys):
-    found = rehearse(plan(COUNTS + DECLARES, exports=False)[0])
+    found = run_dry(plan(COUNTS + DECLARES, exports=False)[0])
     assert (found.failure, found.findings) == ("", ())
     assert "count (declared), task.decay (StepLR, found)" in capsys.readouterr().err
 
@@ -535,7 +535,7 @@ def test_the_dry_run_lists_the_state_that_was_declared_or_found(plan, capsys):
 def test_an_optimizer_method_that_returns_a_dict_is_named_with_its_line(plan, changes):
     body = "def optimizer(self, model):  # here\n    return {'optimizer': super().optimizer(model)}"
     made, place = plan(body, exports=False, **changes)
-    found = rehearse(made)
+    found = run_dry(made)
     text = found.findings[0].text if changes else found.failure
     assert "optimizer returned dict" in text
     assert place in text
@@ -561,7 +561,7 @@ def evaluate(self, model, node):
 def export(self, model, directory):  # here
     super().export(self.average, directory)
 """)
-    schedule, export = (str(each) for each in rehearse(made).findings if each.is_error)
+    schedule, export = (str(each) for each in run_dry(made).findings if each.is_error)
     assert schedule.startswith("evaluate steps the learning rate's schedule")
     assert export.startswith("export writes untrained weights")
     assert export.endswith(place)

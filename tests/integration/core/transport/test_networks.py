@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from hetertrain._cli.broker_check.stepwise_client import TrialClient
+from hetertrain._cli.broker_check.stepwise_client import StepwiseClient
 from hetertrain._cli.doctor import checks_link
 from hetertrain._cli.doctor.run import Status
 from hetertrain_cloud.control.access.pki.authority import Authority, write_server
@@ -45,7 +45,7 @@ def hosted(tmp_path_factory):
 
 def failure(endpoint) -> str:
     try:
-        with TrialClient(endpoint, ("a",), lambda: WAIT_SECONDS):
+        with StepwiseClient(endpoint, ("a",), lambda: WAIT_SECONDS):
             return ""
     except LinkError as error:
         return f"{error.reason}: {error.advice}"

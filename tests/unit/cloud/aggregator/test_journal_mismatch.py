@@ -31,13 +31,13 @@ def train(directory, strategy=FEDAVG):
 
 def change_rule(patch, first_version):
     """Stand in for other software, whose step differs from some version on."""
-    cut = aggregator.cut
+    cut = aggregator.aggregate
 
     def other_cut(*arguments, **keywords):
         made = cut(*arguments, **keywords)
         return replace(made, vector=made.vector + 1) if made.version >= first_version else made
 
-    patch.setattr(aggregator, "cut", other_cut)
+    patch.setattr(aggregator, "aggregate", other_cut)
 
 
 def alerts(directory, now=STARTED):

@@ -13,7 +13,7 @@ from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_core import codec
 from hetertrain_core.aggregation.fleet_step import Apart
 from hetertrain_core.aggregation.server_step import ServerOptimizer
-from hetertrain_core.aggregation.update import Partial, cut
+from hetertrain_core.aggregation.update import Partial, aggregate
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.codec.payload import SCALED_VERSION
 from hetertrain_core.learning.layout import ParameterLayout
@@ -111,6 +111,8 @@ def test_the_server_step_has_the_memory_of_the_sums_and_turns_the_delta_into_mom
 
     monkeypatch.setattr(ServerOptimizer, "step", watched)
     terms = {"mean_discount": 1.0, "max_lag": 4, "phase": Apart(1), "frees_sums": True}
-    cut(FIRST, partial, WeightPolicy(), optimizer=ServerOptimizer(StrategyConfig(AUTO)), **terms)
+    aggregate(
+        FIRST, partial, WeightPolicy(), optimizer=ServerOptimizer(StrategyConfig(AUTO)), **terms
+    )
 
     assert seen == [(0, True)]

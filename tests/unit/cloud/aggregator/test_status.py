@@ -11,7 +11,7 @@ from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSet
 from hetertrain_core.learning.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
 from hetertrain_core.protocol.model import Checkpoint, Model
 from hetertrain_core.transport import mqtt
-from hetertrain_edge.service import EdgeService, EdgeSettings
+from hetertrain_edge.service import GatewayService, GatewaySettings
 from tests.support.nodes.signatures import check
 
 HOUR = 3600
@@ -34,7 +34,7 @@ def test_an_aggregator_whose_broker_is_away_leaves_no_statuses_to_be_sent(tmp_pa
 
 
 def test_a_gateway_whose_cloud_is_away_leaves_no_statuses_to_be_sent(tmp_path: Path) -> None:
-    service = EdgeService(EdgeSettings(job="fleet", node="edge-1", state_directory=tmp_path))
+    service = GatewayService(GatewaySettings(job="fleet", node="edge-1", state_directory=tmp_path))
     driver, waiting = service._driver, service._north._queue
     driver.recover(0.0)
     config = JobConfig(
@@ -66,6 +66,8 @@ def test_an_aggregator_checks_signatures_as_its_settings_say(tmp_path, monkeypat
 
 
 def test_a_gateway_checks_signatures_on_both_of_its_links(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(EdgeSettings, "verifier", lambda _: check)
-    driver = EdgeService(EdgeSettings(job="fleet", node="edge-1", state_directory=tmp_path))._driver
+    monkeypatch.setattr(GatewaySettings, "verifier", lambda _: check)
+    driver = GatewayService(
+        GatewaySettings(job="fleet", node="edge-1", state_directory=tmp_path)
+    )._driver
     assert driver.uplink.check is driver.cell.downlink.check is check

@@ -144,7 +144,7 @@ def test_a_release_keeps_a_mark_when_it_is_no_longer_in_use(bench):
     train(bench, [{}, {}])
     cloud = Cloud(bench, 1)
     cloud.release()
-    cloud.take_back(1)
+    cloud.roll_back(1)
     with bench.plane.change("test") as change:
         change.find(Job, "slope").promoted = [1]
     text, chart = job_page(bench)

@@ -229,7 +229,7 @@ def test_a_running_job_says_of_each_option_when_a_change_takes_effect() -> None:
 
 def test_updates_by_lag_show_each_lag_and_the_tail_together() -> None:
     def drawn(counts: dict[int, int]) -> dict[str, float]:
-        chart = job.by_lag(counts)
+        chart = job.by_staleness(counts)
         return dict(zip(chart["xAxis"]["data"], chart["series"][0]["data"], strict=True))
 
     assert drawn({0: 5, 2: 1}) == {"0": 5, "1": 0, "2": 1}
@@ -337,8 +337,8 @@ def test_contributions_are_shown_by_weight_and_their_share_by_lag() -> None:
     weighed = parse(list[Contribution], weighed)
     unweighed = parse(list[Contribution], [each | {"share": None} for each in found])
     assert [each.node for each in versions.by_weight(weighed)] == ["b", "c", "a"]
-    assert versions.share_by_lag(weighed) == {"0": 50.0, "1": 0.0, "2": 50.0}
-    assert versions.share_by_lag(unweighed) == {}
+    assert versions.share_by_staleness(weighed) == {"0": 50.0, "1": 0.0, "2": 50.0}
+    assert versions.share_by_staleness(unweighed) == {}
     assert versions.share_cell(0.2) == {"share": 0.2, "text": "20.0 %"}, "of the whole bar"
 
 

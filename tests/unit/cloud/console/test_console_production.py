@@ -110,7 +110,7 @@ def test_a_release_has_a_row_for_as_long_as_an_active_vehicle_runs_it(bench):
     assert shares() == {"slope-2": ("67 %", "unknown"), "slope-1": ("33 %", "outdated")}
     assert cloud.client.post("/api/v1/nodes/car-2/decommission").is_success
     assert shares() == {"slope-2": ("100 %", "unknown")}
-    cloud.take_back(2)
+    cloud.roll_back(2)
     cloud.say(2, 0, state="taken_back", is_good=False)
     cloud.say(2, 1, state="waiting", is_good=False)
     assert shares()["slope-2"] == ("50 %", "rolled back, still in use")

@@ -132,7 +132,7 @@ def test_a_shadow_comes_before_the_stages(cloud, is_promoted):
     assert "2 of 3 target vehicles run it as a shadow" in text
     assert "hetertrain release promote slope-1" in text
     assert stages == ["Shadowunder way", "Stage 1 of 1to come"]
-    (cloud.promote if is_promoted else cloud.take_back)(1)
+    (cloud.promote if is_promoted else cloud.roll_back)(1)
     text, _, stages = rollout(cloud)
     assert "0 of 3 target vehicles run it (0 %)" in text
     promoted = ["Shadowpromoted", "Stage 1 of 1under way"]

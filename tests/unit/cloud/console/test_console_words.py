@@ -127,7 +127,7 @@ def test_a_claim_says_whether_it_can_be_used(changes: dict[str, Any], state: str
         "revoked_at": None,
     } | changes
 
-    assert enrolment_tokens.claim_state(parse(ClaimShown, claim))["text"] == state
+    assert enrolment_tokens.token_state(parse(ClaimShown, claim))["text"] == state
     assert enrolment_tokens.is_usable(parse(ClaimShown, claim)) is (state == "usable")
 
 

@@ -15,7 +15,7 @@ from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, SEVERITIES
 from hetertrain_cloud.control.alerts.credentials import certificate_alerts, is_ending
 from hetertrain_cloud.control.alerts.jobs import refusal_alerts
 from hetertrain_cloud.control.alerts.server import disk_alerts
-from hetertrain_cloud.control.db.tables import Claim
+from hetertrain_cloud.control.db.tables import EnrolmentToken
 from hetertrain_core.base.errors import FrameError
 from hetertrain_core.protocol.frames import unpack
 from tests.support.cloud.alerts import NOW, ago, of_job
@@ -107,7 +107,9 @@ def test_a_claim_is_ending_when_little_is_left_of_its_life(
     life_hours: float, left_hours: float, expected: bool
 ) -> None:
     expires_at = NOW + timedelta(hours=left_hours)
-    claim = Claim(created_at=expires_at - timedelta(hours=life_hours), expires_at=expires_at)
+    claim = EnrolmentToken(
+        created_at=expires_at - timedelta(hours=life_hours), expires_at=expires_at
+    )
     assert is_ending(claim, NOW) is expected
 
 

@@ -74,7 +74,7 @@ def test_an_undecided_comparison_says_what_it_lacks(fleet):
     assert "needs more vehicles" in text(cloud)
     compare(cloud, [0.99, 1.01] * 3, noise=0.2)
     assert "it may be better or worse; more driving narrows" in text(cloud)
-    cloud.take_back(2)
+    cloud.roll_back(2)
     assert "it may be better or worse; there was too little driving to tell" in text(cloud)
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens.releases import ONE
-from hetertrain_cloud.operator.releases.monitor_command import _show_field
+from hetertrain_cloud.operator.releases.monitor_command import _show_production
 from hetertrain_cloud.operator.summaries import show_release
 from hetertrain_cloud.schemas.production_error import FieldStatus, Shortfall
 from hetertrain_cloud.schemas.releases import ReleaseStory
@@ -75,7 +75,7 @@ def test_a_better_canary_beside_a_rollback_by_hand(cloud, capsys):
     cloud.release(RULE)
     compare(cloud, 0.8)
     cloud.rollouts.advance()
-    cloud.take_back(2)
+    cloud.roll_back(2)
     assert_said(cloud, capsys, "it is better", "rolled back for another reason")
 
 
@@ -101,7 +101,7 @@ def test_a_release_that_no_vehicle_uses_says_so_in_each_command(cloud, capsys):
     assert shown(cloud, capsys, 1).startswith("Release slope-1: replaced\n")
     cloud.release(RULE, shadow=True)
     for name in ("slope-1", "slope-3"):
-        _show_field(api_client(cloud.client), Namespace(name=name, json=False))
+        _show_production(api_client(cloud.client), Namespace(name=name, json=False))
     assert capsys.readouterr().out.splitlines() == [
         "slope-1: it is not monitored, because its state is replaced.",
         "slope-3: it is not monitored, because its state is shadow.",

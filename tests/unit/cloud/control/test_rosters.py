@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from hetertrain_cloud.control.broker import rosters
-from hetertrain_cloud.control.broker.acl import FleetRights, cell_acl, reload_seconds
+from hetertrain_cloud.control.broker.acl import FleetRights, reload_seconds, shard_acl
 from hetertrain_cloud.control.broker.rosters import Rosters, Whereabouts, at_cloud
 from hetertrain_core.protocol.exchanges.shards import CellAddress, CellList, ranked
 
@@ -80,8 +80,8 @@ def test_a_depots_rights_ignore_the_rest_of_the_fleet_but_no_revocation():
 
     after = kept.at_shard(replace(grown, locked_out=frozenset(("far",))), moved, "depot", ["depot"])
     assert after.urgent_digest != before.urgent_digest
-    assert "user far\ntopic deny #" in cell_acl(after, ["depot"])
+    assert "user far\ntopic deny #" in shard_acl(after, ["depot"])
 
 
 def test_the_estimate_of_a_reload_matches_what_was_measured():
-    assert reload_seconds(cell_acl(fleet_of(20_000), ())) == pytest.approx(29, rel=0.1)
+    assert reload_seconds(shard_acl(fleet_of(20_000), ())) == pytest.approx(29, rel=0.1)

@@ -18,7 +18,7 @@ from hetertrain_cloud.control.releases.rollout.rollout import (
 from hetertrain_cloud.control.releases.rollout.rollout_state import Rollout
 from hetertrain_cloud.control.releases.rollout.stage_tally import are_too_many
 from hetertrain_core.protocol.messages import ReleaseState
-from hetertrain_core.releases.canary.canary_period import Trial
+from hetertrain_core.releases.canary.canary_period import CanaryPeriod
 from hetertrain_core.releases.canary.detections import COUNTS, Detections
 from hetertrain_core.releases.canary.production_error import NO_WINDOW, Window
 from hetertrain_core.releases.canary.shadow import Paired, Reference
@@ -149,12 +149,12 @@ def test_stored_rollbacks_for_narrow_misses_are_no_failures(ratio, state):
 
 def detector(watch, new, old):
     """Return the heartbeat after seven hours with these true positives, alarms and misses each."""
-    trial, manifest = Trial(), SimpleNamespace(watch=watch, reports=3)
+    trial, manifest = CanaryPeriod(), SimpleNamespace(watch=watch, reports=3)
     for _ in range(7):
         trial.pass_time(3600)
         trial.add(dict(zip(COUNTS, new, strict=True)) | {"f1": float("nan")}, "f1")
         trial.add_pair(dict(zip(COUNTS, zip(new, old, strict=True), strict=True)), "f1")
-        trial.is_good = trial.judge(manifest, Trial()).is_good
+        trial.is_good = trial.judge(manifest, CanaryPeriod()).is_good
     return {"is_good": trial.is_good, "recent": NO_WINDOW + bytes.fromhex(trial.shown)}
 
 

@@ -23,7 +23,7 @@ from hetertrain_core.learning.layout import VARIANCE
 from hetertrain_core.learning.policy import SYNC_PRESETS
 from hetertrain_core.learning.recipe import RECIPE
 from hetertrain_core.learning.strategies import StrategyConfig
-from hetertrain_core.protocol.events import Attendance, CutRecord
+from hetertrain_core.protocol.events import AggregationRecord, Attendance
 from tests.support.cloud.jobs.job_driver import LAYOUT, NOW, make_versions, start
 
 AUTO = JobOptions().strategy_config()
@@ -97,7 +97,7 @@ def test_a_private_job_that_was_stored_with_the_former_default_loads() -> None:
 @pytest.mark.parametrize("sync", [None, 3])
 @pytest.mark.parametrize("attendance", [None, Attendance(7, is_apart=True), Attendance(7, steps=9)])
 def test_a_cut_is_journalled_with_its_attendance(sync: int | None, attendance: Attendance) -> None:
-    record = CutRecord(5, sync, attendance)
+    record = AggregationRecord(5, sync, attendance)
     assert read_record(bytes(write_record(record)), 4) == record
 
 

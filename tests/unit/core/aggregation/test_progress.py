@@ -228,7 +228,7 @@ def test_a_car_asks_to_train_when_a_full_disk_has_replaced_a_quarter_of_its_data
 def test_a_car_acts_on_each_decay_once():
     plateau = resting_car(100)
     for decayed_at, resumes in ((0, False), (7, True), (7, False), (0, False), (5, True)):
-        plateau.on_decay(decayed_at)
+        plateau.on_degradation(decayed_at)
         assert (plateau.need is Need.LEARNING) == plateau.is_resumed == resumes
         plateau.on_verdict(is_settled=False)
         plateau.on_update(100)

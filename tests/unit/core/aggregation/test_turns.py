@@ -277,7 +277,7 @@ def test_a_decay_wakes_a_fleet_that_is_mostly_parked_and_passes_through_gateways
     behind.say("e", need=Need.SETTLED)
     behind.say("e", mode=Mode.DONE)
     assert cell.turns.plateau_seconds(cell.now) > 0
-    cell.turns.on_decay(7, cell.now)
+    cell.turns.on_degradation(7, cell.now)
     cell.wait(1)
     assert cell.say("a", need=Need.SETTLED) == Mode.TURN
     assert cell.turns.plateau_seconds(cell.now + 1) == 0

@@ -21,7 +21,7 @@ from hetertrain_core.identity.security import load_or_make_key, utc_now
 from hetertrain_core.link.service import ConnectionSettings
 from hetertrain_core.transport import mqtt
 from hetertrain_core.transport.search import Failure
-from hetertrain_edge.service import EdgeSettings
+from hetertrain_edge.service import GatewaySettings
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.enrolment import verified
 
@@ -178,7 +178,7 @@ def test_a_fleet_that_loses_its_broker_asks_spread_out(world):
 def test_a_gateways_own_broker_stays_when_the_clouds_moves(world):
     world.drive()
     for flags, moves in (({}, True), ({"south_host": "own"}, False), ({"south_port": 1}, False)):
-        edge = load(EdgeSettings, flags | {"node": "e", "job": "j"}, world.file).settings
+        edge = load(GatewaySettings, flags | {"node": "e", "job": "j"}, world.file).settings
         south = edge.south(edge.endpoint("e"), None)
         assert (south.host == "new", south.port == 443) == (moves, moves)
 

@@ -9,7 +9,7 @@ from hetertrain_cloud.aggregator.journal import read_record, write_record
 from hetertrain_cloud.decisions.batch_norm_watch import Watch
 from hetertrain_core import codec
 from hetertrain_core.aggregation.queue import LocalStep
-from hetertrain_core.aggregation.update import Partial, cut
+from hetertrain_core.aggregation.update import Partial, aggregate
 from hetertrain_core.learning.batch_norm.layers import FIXED, is_fixed, layers_of, settle
 from hetertrain_core.learning.batch_norm.reports import (
     NO_NEWS,
@@ -19,7 +19,7 @@ from hetertrain_core.learning.batch_norm.reports import (
 )
 from hetertrain_core.learning.layout import VARIANCE, ParameterLayout
 from hetertrain_core.learning.policy import Statistics, WeightPolicy
-from hetertrain_core.protocol.events import CutRecord
+from hetertrain_core.protocol.events import AggregationRecord
 from hetertrain_core.protocol.messages import Update
 from hetertrain_core.protocol.model import Checkpoint, Model
 from hetertrain_edge.updates.local_merge import LocalMerge
@@ -379,7 +379,7 @@ def test_no_update_changes_a_mark_or_fixed_statistics_in_cloud_or_gateway(model,
     (local := LocalMerge(Model(model, make_config()), LAYOUT)).add(update, LocalStep())
 
     terms = {"variances": np.flatnonzero(LAYOUT.buffers() == VARIANCE), "layers": LAYERS}
-    in_cloud = cut(model, partial, WeightPolicy(), mean_discount=1, max_lag=64, **terms)
+    in_cloud = aggregate(model, partial, WeightPolicy(), mean_discount=1, max_lag=64, **terms)
 
     for merged in (in_cloud, local.checkpoint):
         assert merged.integers == model.integers
@@ -388,5 +388,5 @@ def test_no_update_changes_a_mark_or_fixed_statistics_in_cloud_or_gateway(model,
 
 @pytest.mark.parametrize("decision", [None, {}, {"norm": [[0.1, 1 / 3], [1e-30, 1e30]]}])
 def test_the_journal_keeps_a_decision_exactly(decision):
-    record = CutRecord(5, decision=decision)
+    record = AggregationRecord(5, decision=decision)
     assert read_record(write_record(record), 4) == record

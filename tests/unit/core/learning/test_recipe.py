@@ -14,7 +14,7 @@ from hetertrain_core.base.errors import FormatError
 from hetertrain_core.learning import algorithm
 from hetertrain_core.learning.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain_core.learning.recipe import RECIPE
-from hetertrain_core.protocol.events import Attendance, ConfigRecord, CutRecord
+from hetertrain_core.protocol.events import AggregationRecord, Attendance, ConfigRecord
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_core.storage.notes import seal
 from tests.support.builders import SIZE, make_update
@@ -99,7 +99,7 @@ def test_a_journal_is_replayed_by_its_recipe_and_continued_by_todays(monkeypatch
     assert replayed(today, journal) == earlier.checkpoint.digest() != clipped.checkpoint.digest()
 
     journal += [today.adopt(today.policy, today.weights, "run"), *train(today, [9.0])]
-    names = [each.recipe for each in journal if isinstance(each, CutRecord)]
+    names = [each.recipe for each in journal if isinstance(each, AggregationRecord)]
     train(earlier, [9.0])
 
     assert names == [UNCLIPPED.name, UNCLIPPED.name, RECIPE.name]
@@ -117,10 +117,13 @@ def test_a_journal_of_an_unknown_recipe_is_refused():
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("", CutRecord(5, None, None, "0.5")),
-        ("3", CutRecord(5, 3, None, "0.5")),
-        ('3 {"num_active": 7}', CutRecord(5, 3, Attendance(7), "0.4")),
-        (' {"num_active": 7, "steps": 9}', CutRecord(5, None, Attendance(7, steps=9), "0.5")),
+        ("", AggregationRecord(5, None, None, "0.5")),
+        ("3", AggregationRecord(5, 3, None, "0.5")),
+        ('3 {"num_active": 7}', AggregationRecord(5, 3, Attendance(7), "0.4")),
+        (
+            ' {"num_active": 7, "steps": 9}',
+            AggregationRecord(5, None, Attendance(7, steps=9), "0.5"),
+        ),
     ],
 )
 def test_the_cuts_of_earlier_releases_get_their_recipes(text, expected):

@@ -14,7 +14,7 @@ from hetertrain_core.protocol.frames import pack, unpack, unpack_as
 from hetertrain_core.protocol.messages import Content, NodeState, Verdict
 from hetertrain_vehicle.link import background_signer
 from hetertrain_vehicle.link.background_signer import BackgroundSigner
-from hetertrain_vehicle.queries.queries import Questions
+from hetertrain_vehicle.queries.queries import Queries
 from tests.support.cloud.queries import vehicle
 from tests.support.nodes.conversation import Conversation, content_of
 from tests.support.nodes.signatures import by, check
@@ -77,7 +77,7 @@ def test_a_reply_goes_out_once_its_signature_is_ready(tmp_path):
         return by("car")(data)
 
     settings = vehicle(tmp_path, "car", None, statistics_files=())
-    questions = Questions(settings, pytest.fail, (sign, None), silent_logger())
+    questions = Queries(settings, pytest.fail, (sign, None), silent_logger())
     for _ in range(2):
         assert questions.take(pack(question()), may_send=True) == ()
     is_ready.append(True)

@@ -18,7 +18,7 @@ from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.link.service import first_state, resident_mib
 from hetertrain_core.protocol.frames import header_bytes, normal, pack, unpack
 from hetertrain_core.protocol.messages import NodeState
-from hetertrain_edge.service import EdgeSettings
+from hetertrain_edge.service import GatewaySettings
 from hetertrain_edge.updates.gateway import BatchPolicy
 from hetertrain_edge.updates.traffic import MonthTraffic
 from hetertrain_vehicle.rules.permission import Circumstances
@@ -93,20 +93,20 @@ def test_a_position_is_not_shared_unless_the_owner_says_so_and_from_where() -> N
 
 
 def test_a_gateway_says_where_it_stands_or_nothing() -> None:
-    settings = EdgeSettings(node="edge-1", job="job", latitude=48.1, longitude=11.6)
+    settings = GatewaySettings(node="edge-1", job="job", latitude=48.1, longitude=11.6)
     assert (settings.state().latitude, settings.state().longitude) == (48.1, 11.6)
     with pytest.raises(SettingsError, match="or neither"):
-        EdgeSettings(node="edge-1", job="job", latitude=48.1).check()
+        GatewaySettings(node="edge-1", job="job", latitude=48.1).check()
 
 
 def test_a_gateways_own_rhythm_is_whole_or_the_jobs() -> None:
     common = {"node": "edge-1", "job": "job"}
-    assert EdgeSettings(**common).batch_policy is None
-    assert EdgeSettings(**common, forward_seconds=60, forward_mib=2).batch_policy == BatchPolicy(
+    assert GatewaySettings(**common).batch_policy is None
+    assert GatewaySettings(**common, forward_seconds=60, forward_mib=2).batch_policy == BatchPolicy(
         60.0, 2 << 20
     )
     with pytest.raises(SettingsError, match="forward_seconds"):
-        EdgeSettings(**common, forward_mib=2).check()
+        GatewaySettings(**common, forward_mib=2).check()
 
 
 def test_a_gateways_month_goes_on_over_restarts_and_ends_with_the_calendars(tmp_path: Path) -> None:

@@ -6,14 +6,14 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hetertrain_core.releases.canary.canary_period import Trial
+from hetertrain_core.releases.canary.canary_period import CanaryPeriod
 from hetertrain_core.releases.release import UNCHECKED, WatchRule
 
 RECOMMENDED = "m <= 1.05 * current for 2h"
 
 
 def lived(values):
-    trial = Trial()
+    trial = CanaryPeriod()
     for value in values:
         trial.add({"m": float(value)}, "m")
         trial.pass_time(1.0)
@@ -22,7 +22,7 @@ def lived(values):
 
 def verdict(rule, before, values):
     """Return a lone vehicle's first verdict, or else its last judgement, and the time."""
-    trial, manifest = Trial(), SimpleNamespace(watch=rule, reports=20)
+    trial, manifest = CanaryPeriod(), SimpleNamespace(watch=rule, reports=20)
     for value in values:
         trial.add({"m": float(value)}, "m")
         trial.pass_time(1.0)
@@ -42,7 +42,7 @@ def errors():
 
 @pytest.mark.parametrize("has_history", [True, False])
 def test_correlated_errors_end_no_good_trial_early_and_every_bad_one(errors, has_history):
-    before = lived(errors) if has_history else Trial()
+    before = lived(errors) if has_history else CanaryPeriod()
     rule = RECOMMENDED if has_history else f"m <= {1.05 * errors.mean()} for 2h"
     drives = [np.roll(errors, -start) for start in range(0, 3600, 120)]
     assert {verdict(rule, before, each[:150])[0].is_good for each in drives} == {None}
@@ -86,7 +86,7 @@ def test_a_baseline_of_zero_allows_three_misses(misses, is_good):
 
 
 def test_a_fixed_limit_of_zero_allows_none():
-    assert verdict("m <= 0 for 60s", Trial(), [1.0] + [0.0] * 59)[0].is_good is False
+    assert verdict("m <= 0 for 60s", CanaryPeriod(), [1.0] + [0.0] * 59)[0].is_good is False
 
 
 @pytest.mark.parametrize(
@@ -94,10 +94,10 @@ def test_a_fixed_limit_of_zero_allows_none():
 )
 def test_undefined_reports_are_left_out_up_to_a_tenth(period, is_good, seconds):
     values = [0.9 if index % period else math.nan for index in range(100)]
-    found, at = verdict("m >= 0.7 for 100s", Trial(), values)
+    found, at = verdict("m >= 0.7 for 100s", CanaryPeriod(), values)
     assert (found.is_good, at) == (is_good, seconds)
     assert is_good or "NaN or infinite in" in found.why
 
 
 def test_a_trial_without_a_baseline_says_so_from_its_first_report():
-    assert UNCHECKED in verdict(RECOMMENDED, Trial(), [1.0])[0].why
+    assert UNCHECKED in verdict(RECOMMENDED, CanaryPeriod(), [1.0])[0].why

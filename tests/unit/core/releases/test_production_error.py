@@ -4,8 +4,12 @@ import math
 
 import pytest
 
-from hetertrain_core.releases.canary.canary_period import Trial
-from hetertrain_core.releases.canary.production_error import WINDOW_SECONDS, Window, judge_field
+from hetertrain_core.releases.canary.canary_period import CanaryPeriod
+from hetertrain_core.releases.canary.production_error import (
+    WINDOW_SECONDS,
+    Window,
+    judge_production,
+)
 from hetertrain_core.releases.release import WatchRule
 
 FIXED = WatchRule.parse("error <= 0.2 for 2h")
@@ -23,20 +27,20 @@ def drive(trial, minutes, error):
 def judge(*values, sign="<=", limit=1.0, noise=0.02, was_decayed=False, num_vehicles=None):
     windows = {f"car-{i}": Window(1, value, noise, limit) for i, value in enumerate(values)}
     num_vehicles = num_vehicles or len(values)
-    return judge_field(windows, sign, num_vehicles=num_vehicles, was_decayed=was_decayed)
+    return judge_production(windows, sign, num_vehicles=num_vehicles, was_decayed=was_decayed)
 
 
 def test_the_window_forgets_a_long_good_past_and_survives_a_restart():
-    trial = drive(Trial(is_good=True), 5000, 0.1)
+    trial = drive(CanaryPeriod(is_good=True), 5000, 0.1)
     assert trial.window(FIXED).value == pytest.approx(0.1)
-    trial = Trial.model_validate_json(drive(trial, 70, 1.0).model_dump_json())
+    trial = CanaryPeriod.model_validate_json(drive(trial, 70, 1.0).model_dump_json())
     window = drive(trial, 70, 1.0).window(FIXED)
     assert (window.value, window.limit) == (pytest.approx(1.0), 0.2)
     assert trial.means["error"].value < 0.2, "the lifetime mean would still pass"
 
 
 def test_a_window_moves_only_with_reports():
-    trial = drive(Trial(is_good=True), 500, 0.1)
+    trial = drive(CanaryPeriod(is_good=True), 500, 0.1)
     trial.pass_time(3600.0)
     before = trial.window(FIXED)
     trial.pass_time(1e6)
@@ -44,12 +48,12 @@ def test_a_window_moves_only_with_reports():
 
 
 def test_there_is_no_window_before_the_pass():
-    assert drive(Trial(), 500, 0.1).window(FIXED) is None
+    assert drive(CanaryPeriod(), 500, 0.1).window(FIXED) is None
 
 
 @pytest.mark.parametrize("error", [math.nan, math.inf, 1e200])
 def test_over_a_tenth_of_reports_that_are_not_finite_spoil_a_window_until_they_have_passed(error):
-    trial = drive(drive(drive(Trial(is_good=True), 500, 0.1), 10, error), 30, 0.1)
+    trial = drive(drive(drive(CanaryPeriod(is_good=True), 500, 0.1), 10, error), 30, 0.1)
     assert trial.window(FIXED).value == pytest.approx(0.1)
     drive(drive(trial, 5, error), 30, 0.1)
     assert Window.from_bytes(trial.window(FIXED).to_bytes()).breaks("<=")
@@ -57,14 +61,14 @@ def test_over_a_tenth_of_reports_that_are_not_finite_spoil_a_window_until_they_h
 
 
 def test_a_successor_in_winter_is_not_held_to_the_summers_mean():
-    before = drive(drive(Trial(is_good=True), 5000, 0.1), 200, 0.5)
-    trial = Trial(is_good=True)
+    before = drive(drive(CanaryPeriod(is_good=True), 5000, 0.1), 200, 0.5)
+    trial = CanaryPeriod(is_good=True)
     trial.fix_baseline(RELATIVE, before)
     assert drive(trial, 300, 0.5).window(RELATIVE).limit == pytest.approx(0.55)
 
 
 def test_a_good_successor_does_not_inherit_the_limit_of_a_decayed_release():
-    before, trial = drive(Trial(is_good=True), 500, 5.0), Trial(is_good=True)
+    before, trial = drive(CanaryPeriod(is_good=True), 500, 5.0), CanaryPeriod(is_good=True)
     for error in (0.1, 0.1, 0.1, 0.3, 0.3):
         drive(trial, 200, error).fix_baseline(RELATIVE, before)
     window = trial.window(RELATIVE)
@@ -73,13 +77,13 @@ def test_a_good_successor_does_not_inherit_the_limit_of_a_decayed_release():
 
 def test_a_vehicle_whose_baseline_is_broken_too_is_named():
     windows = {f"car-{i}": Window(1, v, 0.01, 1.1 * v) for i, v in enumerate((55.0, 1.0, 0.8))}
-    assert judge_field(windows, "<=", num_vehicles=3, was_decayed=False).outliers == ("car-0",)
+    assert judge_production(windows, "<=", num_vehicles=3, was_decayed=False).outliers == ("car-0",)
 
 
 def test_a_first_release_is_its_own_baseline():
-    trial = drive(Trial(is_good=True), 200, 0.1)
-    trial.fix_baseline(RELATIVE, Trial())
-    drive(trial, 200, 1.0).fix_baseline(RELATIVE, Trial())
+    trial = drive(CanaryPeriod(is_good=True), 200, 0.1)
+    trial.fix_baseline(RELATIVE, CanaryPeriod())
+    drive(trial, 200, 1.0).fix_baseline(RELATIVE, CanaryPeriod())
     assert trial.window(RELATIVE).limit == pytest.approx(0.11)
 
 
@@ -132,5 +136,5 @@ def test_a_faulty_vehicle_stays_an_outlier_when_another_has_a_bad_week(broken):
 def test_two_kinds_of_outlier_never_leave_one_vehicle_to_decide():
     figures = ((55.0, 60.0), (9.0, 1.0), (0.8, 1.0))
     windows = {f"car-{i}": Window(1, v, 0.01, limit) for i, (v, limit) in enumerate(figures)}
-    verdict = judge_field(windows, "<=", num_vehicles=3, was_decayed=True)
+    verdict = judge_production(windows, "<=", num_vehicles=3, was_decayed=True)
     assert (verdict.outliers, verdict.error.vehicles) == (("car-0",), 2)

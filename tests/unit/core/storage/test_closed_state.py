@@ -8,7 +8,7 @@ import pytest
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.server.supervisor import Supervisor
 from hetertrain_core.storage.earlier_names import record_renaming
-from hetertrain_edge.service import EdgeService, EdgeSettings
+from hetertrain_edge.service import GatewayService, GatewaySettings
 from tests.support.machine.modes import open_files
 from tests.support.nodes.car import Car
 from tests.support.nodes.virtual_agent import NODE, Data, Run
@@ -69,7 +69,7 @@ def test_a_gateway_closes_its_state(tmp_path, umask):
     os.umask(umask)
     write(tmp_path, "gate/files/old")
 
-    EdgeService(EdgeSettings(node="gate", job="fuel", state_directory=tmp_path))
+    GatewayService(GatewaySettings(node="gate", job="fuel", state_directory=tmp_path))
 
     assert open_files(tmp_path) == []
 
@@ -78,7 +78,7 @@ def test_the_owners_file_in_a_gateways_folder_keeps_its_mode(tmp_path):
     os.umask(0o022)
     (notes,) = write(tmp_path, "gate/notes.txt")
 
-    EdgeService(EdgeSettings(node="gate", job="fuel", state_directory=tmp_path))
+    GatewayService(GatewaySettings(node="gate", job="fuel", state_directory=tmp_path))
 
     assert mode(notes) == 0o644
 

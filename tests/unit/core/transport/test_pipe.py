@@ -54,7 +54,7 @@ def introduce(agent: AgentEnd, trainer: TrainerEnd) -> None:
 
 def order(agent: AgentEnd, trainer: TrainerEnd, vector: Memory, **more: Any) -> TrainCommand:
     """Give an order, and return it as it comes."""
-    agent.order(TrainCommand(steps=3, is_fresh=False, **more), vector)
+    agent.command(TrainCommand(steps=3, is_fresh=False, **more), vector)
     command = trainer.receive()
     if isinstance(command, MemoryShared):
         command = trainer.receive()
@@ -109,7 +109,7 @@ def test_a_pipe_that_is_closed_is_so_for_the_other_end_though_somebody_still_has
 
 def test_an_order_for_another_size_is_refused(ends: tuple[AgentEnd, TrainerEnd]) -> None:
     with pytest.raises(LayoutError):
-        ends[0].order(TrainCommand(steps=1, is_fresh=False), new_memory(SIZE + 1))
+        ends[0].command(TrainCommand(steps=1, is_fresh=False), new_memory(SIZE + 1))
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ from hetertrain_cloud.aggregator.service import AggregatorSettings
 from hetertrain_core.link.service import BrokerSettings
 from hetertrain_core.transport import mqtt
 from hetertrain_core.transport.backoff import FAILED_SECONDS_MAX, PROMPT_SECONDS_MAX, Backoff
-from hetertrain_edge.service import EdgeSettings
-from hetertrain_edge.shard.gateway import GatewaySettings
+from hetertrain_edge.service import GatewaySettings
+from hetertrain_edge.shard.gateway import ShardGatewaySettings
 
 
 def backoff_of(settings: BrokerSettings) -> Backoff:
@@ -18,7 +18,7 @@ def backoff_of(settings: BrokerSettings) -> Backoff:
 
 @pytest.mark.parametrize(
     "settings",
-    [AggregatorSettings(job="j", task="a.b:C"), GatewaySettings(job="j", node="cell-0")],
+    [AggregatorSettings(job="j", task="a.b:C"), ShardGatewaySettings(job="j", node="cell-0")],
     ids=["aggregator", "cell"],
 )
 def test_the_data_centre_keeps_trying_through_an_outage(settings: BrokerSettings) -> None:
@@ -27,7 +27,7 @@ def test_the_data_centre_keeps_trying_through_an_outage(settings: BrokerSettings
 
 
 def test_nodes_in_the_field_and_connections_that_the_broker_ends_still_back_off() -> None:
-    field = backoff_of(EdgeSettings(job="j", node="edge-1"))
+    field = backoff_of(GatewaySettings(job="j", node="edge-1"))
     ended, refused = Backoff(is_prompt=True), Backoff(is_prompt=True)
     for _ in range(20):
         ended.accepted()

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.identity.check_in import (
     DEPOT_CHECK_IN_SECONDS,
-    CellJob,
     GatewayFigures,
     Instructions,
+    ShardJob,
 )
 from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.link.uplink.uplink import Uplink
@@ -25,13 +25,13 @@ from hetertrain_core.protocol.messages import Assignment, WantedJob
 from hetertrain_core.releases.files.file_server import FileServer
 from hetertrain_core.releases.messages import Alternatives, Release, Shadows
 from hetertrain_core.transport import mqtt
+from hetertrain_edge.relay.cell_assignments import CellAssignments
 from hetertrain_edge.relay.cell_files import CellFiles
 from hetertrain_edge.relay.cell_needs import Prefetching
-from hetertrain_edge.relay.cell_orders import CellOrders
 from hetertrain_edge.shard import check_ins
 from hetertrain_edge.shard.check_ins import CheckIns
-from hetertrain_edge.shard.gateway import GatewaySettings
-from hetertrain_edge.shard.settings import CellSettings
+from hetertrain_edge.shard.gateway import ShardGatewaySettings
+from hetertrain_edge.shard.settings import ShardSettings
 from tests.support.builders import SilentLink, make_state, write_now
 
 A, B, C, D, E, F = (letter * 64 for letter in "abcdef")
@@ -48,11 +48,11 @@ def test_a_depot_needs_offers_shadows_and_the_code_of_first_and_running_jobs(tmp
     jobs = (WantedJob(job=job, package=file) for job, file in (("a", A), ("b", B), ("c", C)))
     more = Alternatives(earlier=(release(D),), retries=((1, release(E)),))
     frames = (pack(more), release(A)[:-1], pack(Shadows(releases=(release(F),))))
-    running = [CellJob(name="c", is_running=True, certificate=None)]
+    running = [ShardJob(name="c", is_running=True, certificate=None)]
     broker = {"broker_host": "a", "broker_port": 1, "broker_websocket_path": None}
     told = Instructions(is_to_drain=False, jobs=running, certificate="", rights=None, **broker)
     (tmp_path / "instructions.json").write_text(told.model_dump_json())
-    orders = CellOrders(tmp_path / "orders", SilentLink(), silent_logger(), write_now)
+    orders = CellAssignments(tmp_path / "orders", SilentLink(), silent_logger(), write_now)
     north, wanted = SilentLink(), []
     relay = Prefetching("depot", tmp_path, orders, SimpleNamespace(prefetch=wanted.append), north)
 
@@ -129,7 +129,7 @@ def test_a_file_that_the_cloud_has_lost_holds_up_no_other_and_costs_little(tmp_p
 
 def depot(directory: Path) -> CheckIns:
     given = {"node": "c", "control_url": "https://a", "advertised_host": "c", "depot": True}
-    settings = CellSettings(**given, state_directory=directory)
+    settings = ShardSettings(**given, state_directory=directory)
     settings.certificate_of("c_known").parent.mkdir(parents=True)
     settings.certificate_of("c_known").touch()
     return CheckIns(settings, lambda _: None, silent_logger(), lambda: 0.0)
@@ -162,7 +162,7 @@ def test_a_depot_retries_ever_less_often_and_paces_a_flood_of_news(tmp_path: Pat
 def test_the_broker_that_an_enrolled_gateway_finds_is_pinged_rarely(tmp_path: Path) -> None:
     (file := tmp_path / "pem").touch()
     files = dict.fromkeys(("tls_ca_file", "tls_certificate_file", "tls_key_file"), str(file))
-    settings = GatewaySettings(
+    settings = ShardGatewaySettings(
         is_depot=True, node="c", job="none", control_url="https://a", **files
     )
     endpoint = settings.broker_search("c").choose()

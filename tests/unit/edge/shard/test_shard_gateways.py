@@ -9,15 +9,15 @@ from types import SimpleNamespace
 import pytest
 
 from hetertrain_core.base.logging import silent_logger
-from hetertrain_core.identity.check_in import CellJob, GatewayFigures, Instructions
+from hetertrain_core.identity.check_in import GatewayFigures, Instructions, ShardJob
 from hetertrain_core.protocol.exchanges.shards import CellPresence
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.messages import Assignment
 from hetertrain_core.transport import mqtt
-from hetertrain_edge.relay.cell_orders import CellOrders
+from hetertrain_edge.relay.cell_assignments import CellAssignments
 from hetertrain_edge.shard.gateway_process import GatewayProcess
 from hetertrain_edge.shard.gateways import IDLE_SECONDS, STARTING_SECONDS, Gateways
-from hetertrain_edge.shard.settings import CellSettings
+from hetertrain_edge.shard.settings import ShardSettings
 from hetertrain_edge.shard_contract import EMPTY_FILE, OWES_NEWS
 
 
@@ -26,13 +26,13 @@ class Cell:
 
     def __init__(self, directory: Path) -> None:
         given = {"node": "c", "control_url": "https://a", "advertised_host": "c"}
-        self.settings = CellSettings(**given, state_directory=directory)
+        self.settings = ShardSettings(**given, state_directory=directory)
         self.gateways = Gateways(self.settings, lambda _: {}, lambda *_: None, silent_logger())
 
     def tell(self, now: float = 0.0, **jobs: bool) -> set[str]:
         """Say which jobs run; return those that have a gateway then."""
-        found = [CellJob(name=n, is_running=r, certificate="") for n, r in jobs.items()]
-        found.append(CellJob(name="none", is_running=True, certificate=""))
+        found = [ShardJob(name=n, is_running=r, certificate="") for n, r in jobs.items()]
+        found.append(ShardJob(name="none", is_running=True, certificate=""))
         self.gateways.take(Instructions.model_construct(jobs=found), now)
         self.gateways.look(CellPresence(), now)
         return set(self.gateways.processes) - {"none"}
@@ -109,7 +109,7 @@ def test_orders_are_passed_on_before_the_disk_has_them_and_never_go_back(tmp_pat
     writes: list[Callable[[], None]] = []
     south = SimpleNamespace(publish=lambda frames: sent.extend(each.frame for each in frames))
     one, other = (
-        CellOrders(tmp_path, south, silent_logger(), lambda do, _now: writes.append(do))
+        CellAssignments(tmp_path, south, silent_logger(), lambda do, _now: writes.append(do))
         for _ in "ab"
     )
     old, new = (pack(Assignment(node="car.1", number=number)) for number in (1, 2))

@@ -1,6 +1,6 @@
 """Whom a cell disconnects, by the ACL files that the control plane renders for it."""
 
-from hetertrain_cloud.control.broker.acl import FleetRights, cell_acl
+from hetertrain_cloud.control.broker.acl import FleetRights, shard_acl
 from hetertrain_core.identity.acl_folder import ACL_FILE, AclFiles
 from hetertrain_edge.shard.revocations import newly_locked_out, with_plugin_right
 
@@ -9,7 +9,7 @@ def files(*locked_out):
     fleet = FleetRights(
         labelled_jobs=("fuel",), members={"member": ("fuel",)}, locked_out=frozenset(locked_out)
     )
-    acl = cell_acl(fleet, ())
+    acl = shard_acl(fleet, ())
     return AclFiles(acl=acl, revocations="", digest="", urgent_digest="", reload_seconds=0.0)
 
 

@@ -11,12 +11,12 @@ from hetertrain import _cli
 from hetertrain._cli.broker_check.broker_properties import Outcome
 from hetertrain._cli.broker_check.burst import Load, Record
 from hetertrain._cli.broker_check.demand import Fleet, demands
-from hetertrain._cli.broker_check.load_check import RATE_MAX, Path, Trial, judge, plan
+from hetertrain._cli.broker_check.load_check import RATE_MAX, BurstTest, Path, judge, plan
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.transport import mqtt
 
 LOAD = Load(count=2000, message_bytes=1000, seconds=10)
-TRIAL = Trial(LOAD, LOAD.rate)
+TRIAL = BurstTest(LOAD, LOAD.rate)
 NEAR, FAR = Path(0.02, 64), Path(1.0, 64)
 FLEET = "--vehicles 10 --model-mb 1"
 

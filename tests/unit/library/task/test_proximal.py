@@ -101,7 +101,7 @@ def test_a_trainer_is_pulled_towards_the_newest_anchor(shares_memory: bool) -> N
         command = TrainCommand(
             steps=1, is_fresh=True, has_start=True, proximal_mu=100.0, anchor=anchor
         )
-        agent.order(command, vector := 0 * ones)
+        agent.command(command, vector := 0 * ones)
         agent.receive()
         directions.append(np.sign(np.median(vector)))
     agent.close()

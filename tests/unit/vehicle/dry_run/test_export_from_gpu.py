@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from hetertrain import Node, Task
-from hetertrain._sandbox.dry_run import Rehearsal, rehearse_here
+from hetertrain._sandbox.dry_run import DryRun, run_dry_here
 from hetertrain_vehicle.dry_run.stages import run_stages
 from tests.support.sites.stand_in_gpu import machine_with
 from tests.support.tasks.exported.own_exports import quantise
@@ -72,9 +72,7 @@ class Quantised(Moved):
 def test_a_model_on_a_gpu_is_exported_and_compared(tmp_path, capsys, task):
     name, node = f"{__name__}:{task.__name__}", Node(id="car")
     with machine_with("one"):
-        found = rehearse_here(
-            Rehearsal(task=name, code=None, scratch=tmp_path, node=node), run_stages
-        )
+        found = run_dry_here(DryRun(task=name, code=None, scratch=tmp_path, node=node), run_stages)
     assert (found.task, found.failure) == (name, "")
     assert (
         "could not" in "".join(capsys.readouterr()),

@@ -111,7 +111,7 @@ def test_the_dry_run_has_an_error_for_what_it_proves(task, tmp_path):
 
 def test_try_shows_its_figures_fails_and_names_no_next_step(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(run, "forecast", no_forecast)
-    monkeypatch.setattr(run, "rehearsal_findings", lambda *_, **__: [])
+    monkeypatch.setattr(run, "dry_run_findings", lambda *_, **__: [])
     monkeypatch.setattr(sys.modules["__main__"], "Mine", Ambiguous, raising=False)
     command = ["try", "__main__:Mine", "--vehicles", "2", "--steps", "8", "--step-seconds", "0.1"]
     command += ["--output", str(tmp_path), "--json"]

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from hetertrain import Node, Task
-from hetertrain._sandbox.dry_run import Rehearsal, rehearse_here
+from hetertrain._sandbox.dry_run import DryRun, run_dry_here
 from hetertrain_vehicle.dry_run.stages import run_stages
 
 
@@ -51,7 +51,7 @@ class Declared(Plain):
     ],
 )
 def test_the_task_or_the_job_must_give_the_direction(tmp_path, task, has_data, of_job, is_refused):
-    plan = Rehearsal(
+    plan = DryRun(
         task=f"{__name__}:{task}",
         code=None,
         scratch=tmp_path,
@@ -59,6 +59,6 @@ def test_the_task_or_the_job_must_give_the_direction(tmp_path, task, has_data, o
         headline=of_job,
         exports=False,
     )
-    found = rehearse_here(plan, run_stages)
+    found = run_dry_here(plan, run_stages)
     assert bool(found.task) != is_refused
     assert ("headline_direction" in found.failure) == is_refused

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from hetertrain import Node
-from hetertrain._sandbox.dry_run import Rehearsal, rehearse_here
+from hetertrain._sandbox.dry_run import DryRun, run_dry_here
 from hetertrain_lab.trial.process_state import importable
 from hetertrain_vehicle.dry_run.stages import run_stages
 from tests.support.tasks.splits import AUGMENTED, KEPT, table, write_task
@@ -46,8 +46,8 @@ def warnings_of(tmp_path, monkeypatch):
         table(levels=levels).to_csv(tmp_path / "data.csv")
         node = Node(id="car", data_directory=tmp_path, seed=3)
         with importable(write_task(tmp_path, split, more)) as task:
-            plan = Rehearsal(task=task, code=None, scratch=tmp_path / "s", node=node, exports=False)
-            found = rehearse_here(plan, run_stages)
+            plan = DryRun(task=task, code=None, scratch=tmp_path / "s", node=node, exports=False)
+            found = run_dry_here(plan, run_stages)
         assert not found.failure
         return found.findings
 

@@ -25,7 +25,7 @@ from hetertrain_core.protocol.exchanges.shards import (
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.transport import mqtt
 from hetertrain_core.transport.link_error import revoked
-from hetertrain_vehicle.link.listed_shards import FILE, ListedCells
+from hetertrain_vehicle.link.listed_shards import FILE, ListedShards
 from hetertrain_vehicle.link.roaming import Roaming
 from hetertrain_vehicle.settings import VehicleSettings
 
@@ -142,7 +142,7 @@ def test_a_vehicle_that_is_refused_everywhere_stops_moving_so_that_it_backs_off(
     settings = VehicleSettings(node="car", state_directory=tmp_path)
     settings.directory.mkdir()
     (settings.directory / FILE).write_bytes(pack(listing(4)))
-    listed = ListedCells(settings, lambda do: do(), silent_logger())
+    listed = ListedShards(settings, lambda do: do(), silent_logger())
     uplink, first, num_moves = Uplink(settings.state(), TIERS["t2"]), listed.roaming.cell, 0
     for now in range(2400):
         is_refused = cells_refuse or listed.roaming.address is None
@@ -190,8 +190,8 @@ def test_only_a_newer_list_that_the_control_plane_signed_is_kept(tmp_path: Path)
         """Return how many cells the vehicle knows at its next start."""
         sign = signer and Signer(tmp_path / f"{signer}.key", tmp_path / f"{signer}.crt").sign
         received = mqtt.Received(topics.CELLS, pack(signed(cells, "", "", sign)))
-        assert ListedCells(settings, lambda do: do(), silent_logger()).take(received, uplink, 0.0)
-        return len(ListedCells(settings, lambda do: do(), silent_logger()).roaming.cells.cells)
+        assert ListedShards(settings, lambda do: do(), silent_logger()).take(received, uplink, 0.0)
+        return len(ListedShards(settings, lambda do: do(), silent_logger()).roaming.cells.cells)
 
     assert after(listing(1, number=5), None) == 0
     assert after(listing(1, number=5), "aggregator") == 0
@@ -211,5 +211,5 @@ def test_only_a_newer_list_that_the_control_plane_signed_is_kept(tmp_path: Path)
 )
 def test_the_owners_settings_win_over_the_list(own: dict) -> None:
     enrolled = {"node": "car", "authority_file": "a", "tls_certificate_file": "b"}
-    assert VehicleSettings(**enrolled).follows_cell_list
-    assert not VehicleSettings(**enrolled | own).follows_cell_list
+    assert VehicleSettings(**enrolled).follows_shard_list
+    assert not VehicleSettings(**enrolled | own).follows_shard_list

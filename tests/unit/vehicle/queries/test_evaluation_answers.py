@@ -298,7 +298,7 @@ def test_nan_no_examples_and_other_frozen_tensors_give_no_value(cloud, data, bia
     vehicle = cloud.vehicle(job="sums", task=f"{cloud.directory / 'sums.py'}:Sum")
     (vehicle.settings.directory / "data" / "x").write_text(data)
     vehicle.measure = lambda run, _: measuring.measure(
-        measuring.Order(**json.loads(run.command[-1]))
+        measuring.MeasuringRequest(**json.loads(run.command[-1]))
     )
     with pytest.raises(measuring.TaskError, match=problem):
         vehicle(cloud.question(model=version_file(cloud, bias)))

@@ -24,7 +24,7 @@ from hetertrain_core.protocol.exchanges.queries import Reply, ReplyTaken
 from hetertrain_core.protocol.frames import pack, unpack_as
 from hetertrain_vehicle.commands.checks import vehicle_checks
 from hetertrain_vehicle.queries import answering, disclosure, reading
-from hetertrain_vehicle.queries.queries import AnsweringProcess, Questions
+from hetertrain_vehicle.queries.queries import AnsweringProcess, Queries
 from tests.support.cloud.queries import DEFINITION, METRES, light_agent, read_here, vehicle
 from tests.support.machine.kernels import at_python_start
 from tests.support.privacy.queries import HOLDER, question, spent
@@ -154,8 +154,8 @@ def test_a_question_is_charged_once_over_repeats_and_restarts(tmp_path):
 
 def test_no_work_starts_for_a_question_that_is_unsigned_anothers_or_unanswerable(tmp_path):
     settings, started = vehicle(tmp_path, "car", TABLE), []
-    careful = Questions(settings, started.append, (None, lambda *_: False), silent_logger())
-    trusting = Questions(settings, started.append, (None, None), silent_logger())
+    careful = Queries(settings, started.append, (None, lambda *_: False), silent_logger())
+    trusting = Queries(settings, started.append, (None, None), silent_logger())
     careful.take(pack(question()), may_send=True)
     trusting.take(pack(replace(question(), node="other")), may_send=True)
     trusting.take(pack(question()), may_send=False)

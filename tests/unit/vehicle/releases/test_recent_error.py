@@ -7,7 +7,7 @@ import pytest
 from hetertrain_core.link.uplink.heartbeat import Heartbeat
 from hetertrain_core.protocol.frames import pack, unpack
 from hetertrain_core.protocol.messages import NodeState, ReleaseState
-from hetertrain_core.releases.canary.canary_period import Trial
+from hetertrain_core.releases.canary.canary_period import CanaryPeriod
 from hetertrain_core.releases.canary.production_error import Window
 from tests.support.nodes.car import Car
 from tests.support.nodes.releases import make_release, whole_number
@@ -47,7 +47,12 @@ def test_a_vehicle_that_withholds_verdicts_withholds_windows(tmp_path):
 
 
 def test_a_month_of_windows_costs_under_50_kb_at_the_fastest_heartbeat():
-    trial, heartbeat, extra, sent = Trial(is_good=True, seconds=1e5), Heartbeat(2.0), 0, set()
+    trial, heartbeat, extra, sent = (
+        CanaryPeriod(is_good=True, seconds=1e5),
+        Heartbeat(2.0),
+        0,
+        set(),
+    )
     plain = replace(STATE, releases=(ReleaseState(release="0" * 64, state="in_use"),))
     size = len(pack(plain))
     for _ in range(6):

@@ -6,7 +6,7 @@ from hetertrain._inference.released import find_release
 from hetertrain_core.base.errors import TrainError
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.protocol.frames import unpack
-from hetertrain_core.releases.canary.canary_period import Trial
+from hetertrain_core.releases.canary.canary_period import CanaryPeriod
 from hetertrain_core.releases.canary.shadow import Paired
 from hetertrain_core.releases.messages import Recall
 from hetertrain_core.releases.release import UNCHECKED
@@ -130,7 +130,7 @@ def test_a_rollback_never_goes_to_a_release_that_was_only_a_shadow(tmp_path, sta
     for path in car.folder.glob("state.*" if state == "lost" else f"*/{ACTIVATED}"):
         path.unlink()
     if state != "lost":
-        progress.used, progress.trials = [old, new], {old: Trial()} | progress.trials
+        progress.used, progress.trials = [old, new], {old: CanaryPeriod()} | progress.trials
         write_progress(car.folder, Save(progress.model_dump(), is_decisive=True))
 
     car.start()

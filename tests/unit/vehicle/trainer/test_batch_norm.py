@@ -16,7 +16,7 @@ from hetertrain_core.learning.recipe import RECIPE
 from hetertrain_core.protocol.messages import TrainCommand
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_vehicle.dry_run import inspect_optimizer, inspect_steps
-from hetertrain_vehicle.trainer.orders import train_order
+from hetertrain_vehicle.trainer.commands import carry_out_command
 from hetertrain_vehicle.trainer.trainer import Trainer
 from tests.support.tasks.ordinary_models import Loads
 
@@ -70,7 +70,7 @@ def train(trainer, steps=2, counter=None, *, reports=True):
     command = TrainCommand(
         steps=steps, is_fresh=False, has_start=True, integers=counters, reports_batch_norm=reports
     )
-    return train_order(trainer, command, vector, skips=True), vector - before
+    return carry_out_command(trainer, command, vector, skips=True), vector - before
 
 
 def measured(trainer, steps=2, counter=None):
@@ -146,7 +146,9 @@ def test_a_local_layer_goes_on_beside_a_fixed_one():
 def test_statistics_stay_fixed_when_new_data_arrives_during_a_turn():
     train(trainer := start(), counter=FIXED)
     command, vector = TrainCommand(steps=2, is_fresh=False), trainer.vector()[0]
-    assert train_order(trainer.with_new_data(), command, vector, skips=True).integers == (FIXED,)
+    assert carry_out_command(trainer.with_new_data(), command, vector, skips=True).integers == (
+        FIXED,
+    )
 
 
 def test_statistics_stay_fixed_when_a_bad_batch_is_rolled_back():

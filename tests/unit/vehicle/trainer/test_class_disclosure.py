@@ -6,7 +6,7 @@ import pytest
 
 from hetertrain import Node
 from hetertrain._cli import main
-from hetertrain._sandbox.dry_run import Rehearsal, rehearse_here
+from hetertrain._sandbox.dry_run import DryRun, run_dry_here
 from hetertrain_vehicle.dry_run import steps
 from hetertrain_vehicle.dry_run.stages import run_stages
 from tests.support.tasks.offset_classifiers import COUNTS, HEAD, Skewed
@@ -24,7 +24,7 @@ def dry_run(tmp_path, capsys, monkeypatch):
 
     def run(name, **changes):
         options = {"code": None, "scratch": tmp_path, "node": Node(id="car"), "exports": False}
-        found = rehearse_here(Rehearsal(task=f"{__name__}:{name}", **options | changes), run_stages)
+        found = run_dry_here(DryRun(task=f"{__name__}:{name}", **options | changes), run_stages)
         assert not found.failure
         return [line for line in capsys.readouterr().err.splitlines() if "class shares" in line]
 

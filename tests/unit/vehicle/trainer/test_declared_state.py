@@ -10,7 +10,7 @@ from torch import nn
 
 from hetertrain import Node, Task
 from hetertrain_core.protocol.messages import TrainCommand
-from hetertrain_vehicle.trainer.orders import train_order
+from hetertrain_vehicle.trainer.commands import carry_out_command
 from hetertrain_vehicle.trainer.trainer import start_trainer
 from hetertrain_vehicle.trainer.trainer_state import DECLARED, TrainerState
 
@@ -53,7 +53,7 @@ def start(folder=None, task=Counting):
 def train(trainer, steps, **order):
     """Return the number of batches that the task has counted after an order."""
     command = TrainCommand(**{"steps": steps, "is_fresh": True, "run_id": "a"} | order)
-    train_order(trainer, command, trainer.vector()[0], skips=True)
+    carry_out_command(trainer, command, trainer.vector()[0], skips=True)
     return trainer.task.state["seen"]
 
 

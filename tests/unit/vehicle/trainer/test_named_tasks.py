@@ -12,7 +12,7 @@ from hetertrain_core.base.config import load
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.identity.enrolment import write_enrolment
 from hetertrain_core.transport.pipes.pipe import AgentEnd
-from hetertrain_edge.service import EdgeSettings
+from hetertrain_edge.service import GatewaySettings
 from hetertrain_vehicle.commands import inspection
 from hetertrain_vehicle.commands.checks import vehicle_checks
 from hetertrain_vehicle.settings import VehicleSettings
@@ -84,7 +84,7 @@ def test_only_the_driving_task_is_trusted_with_or_without_an_enrolment(tmp_path,
 
 
 def test_a_gateways_own_trainer_has_a_job_of_its_own_and_so_takes_no_named_task(tmp_path):
-    settings = EdgeSettings(node="gate", job="fuel", own_work_config=tmp_path / "own.toml")
+    settings = GatewaySettings(node="gate", job="fuel", own_work_config=tmp_path / "own.toml")
 
     arguments = settings.own_work(settings.endpoint("gate"))
 

@@ -227,7 +227,7 @@ def trip(folder, run_id, version):
     thread.start()
     agent = AgentEnd(ours)
     agent.accept(agent.receive())
-    agent.order(TrainCommand(steps=1, is_fresh=True, run_id=run_id, version=version), array(2))
+    agent.command(TrainCommand(steps=1, is_fresh=True, run_id=run_id, version=version), array(2))
     rate = agent.receive().loss
     agent.close()
     thread.join(60)

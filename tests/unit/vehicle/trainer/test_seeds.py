@@ -242,7 +242,7 @@ class DrawnInModel(Plain):
 def test_a_private_evaluation_has_the_split_of_the_trainer(tmp_path):
     trainer = ignition(DrawnInModel, tmp_path)
     save_file(trainer.model.state_dict(), file := tmp_path / "model.safetensors")
-    order = measuring.Order(
+    order = measuring.MeasuringRequest(
         task=f"{__name__}:DrawnInModel",
         model=str(file),
         metric="sum",

@@ -24,10 +24,10 @@ def test_a_pause_of_the_trainer_does_not_count_as_time_of_its_steps(measured):
         supervisor.take(Said(supervisor._life, Trained(steps=10, seconds=seconds)), clock.now)
         return supervisor.driver.trained.call_args.args[0].seconds
 
-    supervisor.order(MagicMock(), MagicMock())
+    supervisor.command(MagicMock(), MagicMock())
     supervisor.rest()
     clock.now = 170.0
     supervisor.resume()
     assert reported(measured) == 0.5
-    supervisor.order(MagicMock(), MagicMock())
+    supervisor.command(MagicMock(), MagicMock())
     assert reported(200.0) == 200.0

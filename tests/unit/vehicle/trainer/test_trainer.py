@@ -56,7 +56,7 @@ def train() -> Trained | TrainFailed:
     said = agent.receive()
     if isinstance(said, TrainerReady):
         agent.accept(said)
-        agent.order(TrainCommand(steps=STEPS, is_fresh=False), array(said.size))
+        agent.command(TrainCommand(steps=STEPS, is_fresh=False), array(said.size))
         said = agent.receive()
     agent.close()
     trainer.join(END_SECONDS)

@@ -64,7 +64,7 @@ def trip(folder):
 
     def order(steps):
         command = TrainCommand(steps=steps, is_fresh=False, measures=not steps, has_start=not steps)
-        agent.order(command, vector)
+        agent.command(command, vector)
         while isinstance(said := agent.receive(), DataChanged):
             pass
         return said, float(vector[0])

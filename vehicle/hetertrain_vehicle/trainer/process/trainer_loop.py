@@ -39,9 +39,9 @@ from hetertrain_core.transport.pipes.pipe import (
     TrainerEnd,
     TrainFailed,
 )
+from hetertrain_vehicle.trainer.commands import carry_out_command
 from hetertrain_vehicle.trainer.data.data_reading import count_skipped
 from hetertrain_vehicle.trainer.data.data_watch import SCAN_SECONDS, DataWatch
-from hetertrain_vehicle.trainer.orders import train_order
 from hetertrain_vehicle.trainer.private_step import TurnClock, private_delta
 from hetertrain_vehicle.trainer.process.allocator import keep_freed_memory
 from hetertrain_vehicle.trainer.process.cpu_limit import CpuLimit
@@ -171,7 +171,7 @@ def _train(
     def is_interrupted() -> bool:
         return pipe.poll(cpu_limit.rest_seconds(time.monotonic(), time.process_time()))
 
-    report = train_order(
+    report = carry_out_command(
         trainer,
         command,
         pipe.vector,

@@ -254,7 +254,7 @@ class TrainerSupervisor:
         """End the trainer, whatever it does."""
         self._trainers.stop()
 
-    def order(self, command: TrainCommand, vector: Memory) -> None:
+    def command(self, command: TrainCommand, vector: Memory) -> None:
         """Begin to train ``vector``; never blocks."""
         assert self._pipe is not None, "the driver waits for a trainer"
         # A private order may use its whole turn, however many slow steps that holds.
@@ -262,7 +262,7 @@ class TrainerSupervisor:
         self._watchdog.ordered(command.steps, max(self._clock(), due_at or 0.0))
         self._paused_seconds = 0.0
         self._paused_at = None if self._paused_at is None else self._clock()
-        self._pipe.order(command, vector)
+        self._pipe.command(command, vector)
 
     def interrupt(self) -> None:
         """Stop at the next step boundary."""

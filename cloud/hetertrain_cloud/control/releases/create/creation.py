@@ -11,7 +11,7 @@ from hetertrain_cloud.control.db.problems import ProblemError, conflict, not_fou
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.jobs.doubts import figure_doubts
 from hetertrain_cloud.control.jobs.groups import check_worst
-from hetertrain_cloud.control.jobs.jobs import promote
+from hetertrain_cloud.control.jobs.jobs import keep_version
 from hetertrain_cloud.control.jobs.models import model_file
 from hetertrain_cloud.control.nodes.fleet import Fleet
 from hetertrain_cloud.control.queries.evaluation_view import evaluation_shown
@@ -23,7 +23,7 @@ from hetertrain_cloud.control.releases.create.evidence import check_carried, evi
 from hetertrain_cloud.control.releases.create.improvement import check_better, check_none_under_way
 from hetertrain_cloud.control.releases.create.refusals import of_rules, of_version
 from hetertrain_cloud.control.releases.create.succession import succession_of
-from hetertrain_cloud.control.releases.released_versions import model_of, releases_of, taken_back
+from hetertrain_cloud.control.releases.released_versions import model_of, releases_of, rolled_back
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.key_holder.key_holders import KeyHolders
 from hetertrain_cloud.schemas.evaluations import HeadlineShown
@@ -53,7 +53,7 @@ def create(
         version = version_number(stores, wanted.job, named)
     origin = _origin(history, version)
     digest = metadata_of(model_file(models, version))["digest"]
-    warnings = _check_not_taken_back(
+    warnings = _check_not_rolled_back(
         stores, job, version, digest, is_default=wanted.version is None
     )
     evidence = evidence_for(stores, job, version, digest, is_waived=wanted.without_metrics)
@@ -101,7 +101,7 @@ def create(
         parent=parent,
     )
     with stores.change(actor) as change:
-        promote(change, wanted.job, version)
+        keep_version(change, wanted.job, version)
         release = rules.create(change, wanted, version, origin)
         # The rule may be inherited, so only the release has it.
         of_terms = of_rules(headline, watch=release.watch, worst=wanted.worst)
@@ -127,12 +127,12 @@ def _best(job: str, history: JobResults, key_holders: KeyHolders) -> int:
     return best_version(job, history)
 
 
-def _check_not_taken_back(
+def _check_not_rolled_back(
     stores: Stores, job: Job, version: int, digest: str, *, is_default: bool
 ) -> list[str]:
     """Refuse a model that was taken back, or return a warning if its version was asked for."""
     with stores.database.read() as transaction:
-        withdrawn = taken_back(releases_of(transaction, job)).values()
+        withdrawn = rolled_back(releases_of(transaction, job)).values()
     # A rollback gives the same model another version's number.
     same = (each for each in withdrawn if version == each.version or digest == each.origin.digest)
     if (release := next(same, None)) is None:

@@ -16,7 +16,7 @@ from hetertrain_core.releases.standing import GONE, PRESENT, Standing
 
 
 @dataclass(slots=True)
-class VehicleOrder:
+class AssignedReleases:
     """What one vehicle is told; the keys are jobs."""
 
     offers: dict[str, Rollout] = field(default_factory=dict)
@@ -31,17 +31,17 @@ class VehicleOrder:
     retries: list[Rollout] = field(default_factory=list)
 
 
-def order_for(
+def assigned_releases(
     node: str,
     labels: Labels,
     rollouts: Sequence[Rollout],
     records: Mapping[str, Record],
     admitted: Collection[str] = (),
-) -> VehicleOrder:
+) -> AssignedReleases:
     """Return a vehicle's order. ``rollouts`` are newest first, its ``records`` by digest.
     ``admitted`` has the digests of the releases for which ``rollout.admitted`` names it.
     """
-    order, held = VehicleOrder(), dict[str, Rollout]()
+    order, held = AssignedReleases(), dict[str, Rollout]()
     for rollout in rollouts:
         record = records.get(rollout.digest)
         if rollout.state == Phase.TAKEN_BACK:
@@ -75,7 +75,7 @@ def order_for(
 
 
 def _offer(
-    order: VehicleOrder, rollout: Rollout, records: Mapping[str, Record], *, is_admitted: bool
+    order: AssignedReleases, rollout: Rollout, records: Mapping[str, Record], *, is_admitted: bool
 ) -> None:
     """Add a release that has reached the vehicle, unless it has no use beside the later ones."""
     if rollout.state == Phase.SHADOW:
@@ -92,7 +92,7 @@ def _offer(
         order.earlier.append(rollout)
 
 
-def _retry(order: VehicleOrder, rollout: Rollout, record: Record) -> None:
+def _retry(order: AssignedReleases, rollout: Rollout, record: Record) -> None:
     """Offer a release again until the vehicle has passed it. An undisclosed one may have failed."""
     is_open = record.is_retried and record.is_good is None
     # A later failure is news, which must count against the release at once.
@@ -102,7 +102,9 @@ def _retry(order: VehicleOrder, rollout: Rollout, record: Record) -> None:
         order.retries.append(rollout)
 
 
-def _recall(order: VehicleOrder, rollout: Rollout, labels: Labels, record: Record | None) -> None:
+def _recall(
+    order: AssignedReleases, rollout: Rollout, labels: Labels, record: Record | None
+) -> None:
     is_shadow = bool(rollout.shadow_frame) and not rollout.frame
     # A shadow ends when orders leave it out, unless a restore has undone its promotion.
     if is_shadow and (record is None or record.state not in PRESENT):
@@ -113,7 +115,7 @@ def _recall(order: VehicleOrder, rollout: Rollout, labels: Labels, record: Recor
         order.recalled.append(rollout)
 
 
-def frames_of(order: VehicleOrder, more: Sequence[bytes] = ()) -> tuple[bytes, ...]:
+def frames_of(order: AssignedReleases, more: Sequence[bytes] = ()) -> tuple[bytes, ...]:
     """Return an order's frames, with ``more`` frames of other kinds."""
     frames = [rollout.frame for rollout in order.offers.values()]
     if frames or order.recalled or order.retries:

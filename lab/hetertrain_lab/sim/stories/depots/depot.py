@@ -8,7 +8,7 @@ from dataclasses import replace
 from multiprocessing.connection import Connection
 from typing import cast
 
-from hetertrain_core.identity.check_in import CellJob, Instructions
+from hetertrain_core.identity.check_in import Instructions, ShardJob
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.exchanges.cell_status import HeldAssignments
 from hetertrain_core.protocol.frames import unpack
@@ -43,7 +43,9 @@ class Depot:
         )
         self.confirmed: dict[str, int] = {}
         """By vehicle, the newest assignment that the depot has told the cloud it holds."""
-        jobs = [CellJob(name=job, is_running=True, certificate=None) for job in (JOB, RELEASED_JOB)]
+        jobs = [
+            ShardJob(name=job, is_running=True, certificate=None) for job in (JOB, RELEASED_JOB)
+        ]
         told = Instructions(
             is_to_drain=False,
             jobs=jobs,

@@ -30,12 +30,12 @@ from hetertrain_core.identity.security import fingerprint
 from hetertrain_core.privacy.plan import Scope, read_plan
 from hetertrain_core.protocol.exchanges.queries import Question
 from hetertrain_core.protocol.frames import pack
-from hetertrain_edge.service import EdgeService, EdgeSettings
+from hetertrain_edge.service import GatewayService, GatewaySettings
 from hetertrain_edge.shard.check_ins import CheckIns
-from hetertrain_edge.shard.gateway import GatewaySettings
+from hetertrain_edge.shard.gateway import ShardGatewaySettings
 from hetertrain_edge.shard.gateway_process import GatewayProcess
-from hetertrain_edge.shard.service import CellService
-from hetertrain_edge.shard.settings import CellSettings
+from hetertrain_edge.shard.service import ShardService
+from hetertrain_edge.shard.settings import ShardSettings
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.stories.hostile import keys, peers
 from hetertrain_lab.sim.stories.hostile.peers import JOB, LAYOUT, LISTED, LOOK_SECONDS, TASK, Peers
@@ -182,14 +182,14 @@ class _Story:
             choice.give_up(str(error))
 
     def _gateway(self, cases: list[Case]) -> None:
-        settings = EdgeSettings(job=JOB, south_host="cell.invalid", **self._credentials())
+        settings = GatewaySettings(job=JOB, south_host="cell.invalid", **self._credentials())
         self._watch.place_among(("files", "orders"))
-        self._patch("hetertrain_edge.relay.cell_orders.CELL_NODES_MAX", 4)
+        self._patch("hetertrain_edge.relay.cell_assignments.CELL_NODES_MAX", 4)
         script = self._converse(cases)
         with self._watch.watching():
             for first in script:  # Each start reads what the one before has kept.
                 self._stage.script = chain((first,), islice(script, RESTART_STEPS))
-                with (gateway := EdgeService(settings, host=self._stage))._owner:
+                with (gateway := GatewayService(settings, host=self._stage))._owner:
                     gateway.run()
 
     def _serve_http(self) -> None:
@@ -247,7 +247,7 @@ class _Story:
         threads: list[CheckIns] = []
 
         def start_gateway(_process: object, given: dict[str, Any], _now: float) -> None:
-            settings = GatewaySettings(**given)
+            settings = ShardGatewaySettings(**given)
             (settings.state_directory / settings.node).mkdir(parents=True, exist_ok=True)
 
         def check_in() -> Script:
@@ -278,11 +278,11 @@ class _Story:
         self._patches.enter_context(patch.object(CheckIns, "start", partialmethod(_note, threads)))
         self._patches.enter_context(patch.object(GatewayProcess, "start", start_gateway))
         given: dict[str, Any] = {"control_url": URL, "advertised_host": "cell.invalid"}
-        settings = CellSettings(node=NODE, state_directory=self._folder.parent, **given)
+        settings = ShardSettings(node=NODE, state_directory=self._folder.parent, **given)
         self._stage.script = script()
         with self._watch.watching():
             try:
-                CellService(settings, "error", logs_json=False, host=self._stage).run()
+                ShardService(settings, "error", logs_json=False, host=self._stage).run()
             except TransportError:  # At its end it tells of gateways that have counted nothing.
                 if not self._stage.is_over:
                     raise

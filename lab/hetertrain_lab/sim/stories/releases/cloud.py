@@ -152,7 +152,7 @@ class Cloud:
         """Tell whether a file can be fetched."""
         return any(file in self.stored.files[each.digest] for each in self.offered())
 
-    def take_back(self, rollout: Rollout) -> None:
+    def roll_back(self, rollout: Rollout) -> None:
         """Take a release back by hand."""
         self.stored.rollouts[rollout.digest] = replace(rollout, state=Phase.TAKEN_BACK)
         self.withdrawn.add(rollout.digest)
@@ -203,5 +203,7 @@ class Cloud:
             if each.digest in records and records[each.digest].is_late
             if node in machine.admitted(each, self.fleet, self.records_of(each.digest))
         ]
-        order = assigned_releases.order_for(node, self.fleet[node], rollouts, records, admitted)
+        order = assigned_releases.assigned_releases(
+            node, self.fleet[node], rollouts, records, admitted
+        )
         return Assignment(node=node, number=int(now), releases=assigned_releases.frames_of(order))

@@ -71,7 +71,7 @@ class Story:
         """End all faults, and insist on progress."""
         cloud = self.cloud
         for shadow in (each for each in cloud.offered() if each.state == Phase.SHADOW):
-            cloud.take_back(shadow)
+            cloud.roll_back(shadow)
         for car in (watch.car for watch in self._watches):
             if car.flipped:  # Files are verified at the next start.
                 car.switch_off(self._now)
@@ -86,7 +86,7 @@ class Story:
                     step.is_stalled and step.reason, "a stall raises an alert", step.rollout.name
                 )
                 self.counts["stalled rollouts"] += 1
-                cloud.take_back(step.rollout)
+                cloud.roll_back(step.rollout)
         last = cloud.release("good", {}, 1.0, 20, self._now)
         for watch in self._watches:  # No later release can hide what this cut leaves behind.
             watch.car.disk.cut_in = self._chance.randrange(40)
@@ -192,7 +192,7 @@ class Story:
             cloud.promote(offered[0], self._now)
         elif offered and self._happens("take-back", 0.02):
             self._backup = deepcopy(cloud.stored)  # The worst moment for one.
-            cloud.take_back(chance.choice([offered[0], *offered]))
+            cloud.roll_back(chance.choice([offered[0], *offered]))
         if len(self._watches) < CARS_MAX and self._happens("enrolment", 0.02):
             self._enrol()
             self.counts["late enrolments"] += 1

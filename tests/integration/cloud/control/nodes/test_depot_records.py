@@ -33,7 +33,7 @@ from hetertrain_core.protocol.messages import Assignment, ReleaseState
 from hetertrain_core.releases.standing import ReasonCode
 from hetertrain_core.storage.files import write_whole
 from hetertrain_edge.shard import check_ins
-from hetertrain_edge.shard.settings import CellSettings
+from hetertrain_edge.shard.settings import ShardSettings
 from tests.support.builders import make_state, make_status
 from tests.support.cloud.centre import API, Centre
 from tests.support.cloud.control import code, say
@@ -192,7 +192,7 @@ def test_an_outdated_vehicle_has_not_heard_a_rollback(site, state):
     site.release(share=1.0)
     site.say(1, 0, state=state)
     site.talk()
-    site.take_back(1)
+    site.roll_back(1)
     site.talk(120)
     say(site.bench, "car-0", agent="0.8.0.dev0")
     site.bench.plane.save_seen()
@@ -217,7 +217,7 @@ def test_a_depot_with_a_cut_list_gets_all_orders_and_only_its_vehicles_confirm(s
     site.say(1, 0, 1, 2, 3)
     site.talk()
     before = dict(site.held)
-    site.take_back(1)
+    site.roll_back(1)
     site.restart()  # It has no heartbeat that names the depot's other vehicles.
     site.talk(60)
 
@@ -234,7 +234,7 @@ def test_a_list_in_parts_confirms_only_when_it_is_whole(site, kept):
     whole = site.lists
     site.release(share=1.0)
     site.talk()
-    site.take_back(1)
+    site.roll_back(1)
     site.lists = lambda: whole()[kept]
     site.talk(60)
     assert site.record()["unconfirmed"]
@@ -248,7 +248,7 @@ def test_a_release_that_came_and_went_during_an_outage_concerns_no_depot(site):
     site.cut()
     site.tick(HOUR)
     site.release(share=1.0)
-    site.take_back(1)
+    site.roll_back(1)
     assert (site.show(1)["unconfirmed_by"], ALERT in site.alerts()) == ([], False)
 
 
@@ -274,7 +274,7 @@ def test_a_revocation_is_heard_only_once_the_depot_has_installed_it(site, action
 def test_a_connected_depot_confirms_orders_without_an_alert(site):
     site.release(share=1.0)
     site.talk()
-    site.take_back(1)
+    site.roll_back(1)
     site.client.post(f"{API}/nodes/car-0/revoke")
     assert (len(site.record()["unconfirmed"]), ALERT in site.alerts()) == (2, False)
     site.talk()
@@ -353,7 +353,7 @@ def test_a_depot_with_a_wrong_clock_and_a_failing_disk_says_both(
 ):
     bench, told = site.bench, []
     given = {"node": "depot", "control_url": "https://a", "advertised_host": "depot.cells"}
-    settings = CellSettings(**given, depot=True, state_directory=tmp_path / "volume")
+    settings = ShardSettings(**given, depot=True, state_directory=tmp_path / "volume")
     settings.directory.mkdir(parents=True)
     shutil.copy(bench.directory / "keys" / "depot.key", settings.directory / KEY_FILE)
     (settings.directory / CERTIFICATE_FILE).write_text(
@@ -423,7 +423,7 @@ def test_a_rollback_is_confirmed_soon_after_a_long_full_disk_has_room_again(site
     site.talk()
     full = partial(site.check_in, disk_problem="its disk is full")
     full()
-    site.take_back(1)
+    site.roll_back(1)
     site.talk(290, takes_orders=False, check_in=full)
     assert site.record()["unconfirmed"]
     site.check_in()

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from hetertrain_cloud.control.broker import rosters
-from hetertrain_cloud.control.db.tables import Cell, Node
+from hetertrain_cloud.control.db.tables import Node, Shard
 from hetertrain_core.link.service import first_state
 from tests.support.cloud.control import JOB, Bench
 
@@ -26,7 +26,7 @@ def fleet(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> Bench:
         bench.enrol(admin, name, role="edge")
         with bench.plane.database.begin() as transaction:
             usual = {"port": 1, "state": "serving", "seen_at": bench.clock.now()}
-            transaction.add(Cell(name=name, host=name, is_listed=name == "shard", **usual))
+            transaction.add(Shard(name=name, host=name, is_listed=name == "shard", **usual))
     return bench
 
 

@@ -19,7 +19,7 @@ from hetertrain_core.releases.packages.machine import this_machine
 from hetertrain_core.releases.packages.package_outline import Libraries
 from hetertrain_core.releases.packages.packages import write_package
 from hetertrain_core.transport import mqtt
-from hetertrain_edge.relay.cell_queries import CellQuestions
+from hetertrain_edge.relay.cell_queries import CellQueries
 from hetertrain_vehicle.releases.own_inventory import OwnInventory
 from tests.support.builders import make_state
 from tests.support.cloud.control import TASK, enrol, say
@@ -52,7 +52,7 @@ def test_an_inventory_crosses_a_gateway_once_and_only_from_its_vehicle(bench):
     enrol(bench, bench.client(), ["car"])
     own, inventories, sent = OwnInventory("car", is_shared=True), Inventories(bench.plane), []
     link = SimpleNamespace(publish=sent.extend)
-    questions = CellQuestions("edge", "fleet", link, link)
+    questions = CellQueries("edge", "fleet", link, link)
     listener = Listener(bench.plane, None, None, lambda *_: False, None)
     say(bench, "edge", role="edge")
     relay(bench.plane.live, "edge", make_state("car", inventory=own.poll(0)))

@@ -6,7 +6,7 @@ import pytest
 from cryptography import x509
 
 from hetertrain_cloud.control.access.pki.authority import hosts_of
-from hetertrain_cloud.control.upkeep.shard_list import CellWatch
+from hetertrain_cloud.control.upkeep.shard_list import ShardWatch
 from tests.support.cloud.centre import API, Centre
 from tests.support.cloud.control import Bench, code
 
@@ -84,7 +84,7 @@ def test_the_list_is_numbered_by_its_changes_and_any_replica_has_the_same(bench:
     centre.join("a", "b")
     first = centre.watch.poll()
     centre.check_in("a", state="starting", boot="2")
-    assert CellWatch(bench.plane).poll() == first
+    assert ShardWatch(bench.plane).poll() == first
     centre.check_in("a", boot="2")
     second = centre.watch.poll()
     assert second.number > first.number

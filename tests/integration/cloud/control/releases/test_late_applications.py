@@ -119,7 +119,7 @@ def test_a_retry_gives_the_cars_that_rolled_back_one_more_trial(bench, run, erro
     is_good = error == 0.1
     assert fleet.play(3, seconds=6) == [1 + is_good, 2, 2, 2, 2]
     assert fleet.show(2)["good"] == 4 + is_good
-    fleet.take_back(2)
+    fleet.roll_back(2)
     assert code(retry(8)) == "release_not_offered"
 
 

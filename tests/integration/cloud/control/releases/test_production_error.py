@@ -14,7 +14,7 @@ from hetertrain_cloud.console.cards import production_card
 from hetertrain_cloud.console.screens import job
 from hetertrain_cloud.console.screens.releases import ONE
 from hetertrain_cloud.control import alerts
-from hetertrain_cloud.control.db.tables import FieldSample, Job, Node, Release
+from hetertrain_cloud.control.db.tables import Job, Node, ProductionSample, Release
 from hetertrain_cloud.control.releases import production_error, releases
 from hetertrain_cloud.control.upkeep.yielding import Yielding
 from hetertrain_cloud.operator import calls
@@ -75,7 +75,7 @@ def test_decay_raises_an_alert_that_outlasts_a_restart_and_clears(any_bench):
         < page.index("before the release")
     )
     with cloud.bench.plane.database.read() as transaction:
-        assert list(production_error.decayed_jobs(transaction)) == ["slope"]
+        assert list(production_error.degraded_jobs(transaction)) == ["slope"]
     assert cloud.show(1)["state"] == "complete"
     report(cloud, 1, 0.1, 0.15, 0.3)
     assert cloud.alerts() == {}
@@ -168,7 +168,7 @@ def test_the_history_is_bounded_and_keeps_both_ends(cloud, monkeypatch):
         report(cloud, 1, *[0.11 + day / 1000] * 2)
     values = [each["value"] for each in cloud.show(1, "/field")["items"]]
     with cloud.bench.plane.database.read() as transaction:
-        assert transaction.scalar(select(func.count()).select_from(FieldSample)) <= 8
+        assert transaction.scalar(select(func.count()).select_from(ProductionSample)) <= 8
     assert (values[0], values[-1]) == (0.1, 0.121)
 
 

@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from hetertrain_cloud.control import alerts, shards
-from hetertrain_cloud.control.db.tables import Cell, Node
+from hetertrain_cloud.control.db.tables import Node, Shard
 from hetertrain_cloud.control.releases import verdicts
 from hetertrain_cloud.server.leader.listener import Listener
 from hetertrain_core.identity.security import Signer, load_or_make_key, make_request
@@ -106,7 +106,7 @@ def test_an_unsigned_verdict_counts_at_once_in_the_shard_that_the_cloud_sends_it
     enrol(fleet.bench, fleet.client, ["depot_fleet"], role="edge")
     with fleet.bench.plane.change("test") as change:
         where = {"host": "shard", "port": 1, "state": "serving", "seen_at": change.now}
-        change.transaction.add(Cell(name="depot", is_listed=True, jobs=["fleet"], **where))
+        change.transaction.add(Shard(name="depot", is_listed=True, jobs=["fleet"], **where))
         change.transaction.flush()
         shards.store_list(change.transaction, change.now)
     fleet.hear(DIRECT)
@@ -165,7 +165,7 @@ def test_a_vehicle_whose_clock_jumps_is_still_heard(fleet):
 
 
 def test_a_detectors_pass_does_not_count_without_the_counts_that_were_signed_with_it(fleet):
-    fleet.take_back(1)
+    fleet.roll_back(1)
     fleet.release("f1 >= 0.8 for 5s", share=1.0)
     bare = replace(fleet.good, release=fleet.digests[2])
     fleet.hear("depot", lambda car: (bare, fleet.signed(car, replace(bare, recent=b"counts"))[-1]))

@@ -26,8 +26,8 @@ from hetertrain._cli.doctor.run import (
 from hetertrain_core.base import errors
 from hetertrain_core.identity.control import TIMEOUT_SECONDS
 from hetertrain_core.storage.database import own_directory, owner_of
-from hetertrain_edge.checks import edge_checks
-from hetertrain_edge.service import EdgeSettings
+from hetertrain_edge.checks import gateway_checks
+from hetertrain_edge.service import GatewaySettings
 from hetertrain_vehicle.commands.checks import vehicle_checks
 from hetertrain_vehicle.settings import VehicleSettings
 
@@ -85,7 +85,7 @@ def test_a_check_that_breaks_is_a_finding() -> None:
 def test_a_doctor_waits_minutes_for_code_or_a_slow_link_and_half_a_minute_for_the_rest() -> None:
     common = {"job": "job", "node": "n0"}
     vehicle = vehicle_checks(VehicleSettings(task="a:B", **common))
-    edge = edge_checks(EdgeSettings(south_port=9, **common))
+    edge = gateway_checks(GatewaySettings(south_port=9, **common))
     assert "south tls" in edge[-2].layers
     for checks in (vehicle, edge):
         loading = [each for each in checks if each.layers[0] in ("task", "sandbox", "gpu")]

@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader
 
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.protocol.messages import TrainCommand
-from hetertrain_vehicle.trainer.orders import train_order
+from hetertrain_vehicle.trainer.commands import carry_out_command
 from hetertrain_vehicle.trainer.private_step import private_delta
 from hetertrain_vehicle.trainer.trainer import Trainer, start_trainer
 from hetertrain_vehicle.trainer.trainer_state import TrainerState
@@ -107,7 +107,7 @@ def noting(**case):
 
 def order(trainer, steps, **fields):
     command = TrainCommand(steps=steps, **{"is_fresh": True} | fields)
-    return train_order(trainer, command, trainer.vector()[0], skips=True)
+    return carry_out_command(trainer, command, trainer.vector()[0], skips=True)
 
 
 def with_synchronisations(task, _folder):

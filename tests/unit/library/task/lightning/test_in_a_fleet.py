@@ -21,7 +21,7 @@ from hetertrain._task.private import examine
 from hetertrain_core.learning.batch_norm.layers import FIXED
 from hetertrain_core.learning.moments import encode_summary, plan_summary, summary_size
 from hetertrain_core.protocol.messages import TrainCommand
-from hetertrain_vehicle.trainer.orders import train_order
+from hetertrain_vehicle.trainer.commands import carry_out_command
 from hetertrain_vehicle.trainer.private_step import private_delta
 from hetertrain_vehicle.trainer.trainer import Trainer, start_trainer
 from hetertrain_vehicle.trainer.trainer_state import TrainerState
@@ -44,7 +44,7 @@ def plateau(monitor="val/loss"):
 
 def order(trainer, steps, anchor=None, **fields):
     command = TrainCommand(steps=steps, **{"is_fresh": True} | fields)
-    return train_order(trainer, command, trainer.vector()[0], anchor, skips=True)
+    return carry_out_command(trainer, command, trainer.vector()[0], anchor, skips=True)
 
 
 @pytest.mark.parametrize("configure", [HALVING, plateau()])

@@ -20,7 +20,7 @@ LOOK_SECONDS = 0.02
 """Steps run this long between two looks for an interruption, each of which calls the kernel."""
 
 
-def train_order(
+def carry_out_command(
     trainer: Trainer,
     command: TrainCommand,
     vector: Vector,

@@ -6,18 +6,18 @@ import pytest
 import torch
 
 from hetertrain_core.protocol.messages import TrainCommand
-from hetertrain_vehicle.trainer import orders
+from hetertrain_vehicle.trainer import commands
 from tests.support.tasks.offset_classifiers import start
 
 
 @pytest.mark.parametrize(("share_of_a_look", "steps"), [(1.1, 2), (0.3, 8)])
 def test_quick_steps_share_a_look_for_an_interruption(monkeypatch, share_of_a_look, steps):
     trainer, answers = start(), iter([False, False, True])
-    step_seconds = share_of_a_look * orders.LOOK_SECONDS
+    step_seconds = share_of_a_look * commands.LOOK_SECONDS
     clock = SimpleNamespace(monotonic=lambda: trainer.num_steps * step_seconds, process_time=float)
-    monkeypatch.setattr(orders, "time", clock)
+    monkeypatch.setattr(commands, "time", clock)
     command, vector = TrainCommand(steps=50, is_fresh=False), trainer.vector()[0]
-    report = orders.train_order(
+    report = commands.carry_out_command(
         trainer, command, vector, skips=True, is_interrupted=answers.__next__
     )
     assert report.steps == steps

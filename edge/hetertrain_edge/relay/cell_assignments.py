@@ -33,7 +33,7 @@ SHARD_ORDERS_MAX = 1 << 16
 """Vehicles that call a shard home, parked ones included."""
 
 
-class CellOrders(Relay):
+class CellAssignments(Relay):
     """The newest order for each vehicle, verified: a forged number would hide all later ones."""
 
     def __init__(
