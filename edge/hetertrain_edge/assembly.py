@@ -22,7 +22,7 @@ from hetertrain_edge.relay.interface import Relay
 from hetertrain_edge.relay.job_notices import JobOrders, PooledValues
 from hetertrain_edge.relay.saved_evaluation import CellEvaluation
 from hetertrain_edge.relay.saved_statuses import SavedStatuses
-from hetertrain_edge.relay.shard_presence import Presence, Shard
+from hetertrain_edge.relay.shard_presence import ParentShard, ShardPresence
 
 LOOK_SECONDS = 1.0
 
@@ -32,7 +32,7 @@ class RelayContext:
     """What a gateway's relays need beside its driver."""
 
     wall_seconds: Callable[[], float]
-    shard: Shard | None = None
+    shard: ParentShard | None = None
     presented: Callable[[], Presented] = Presented
     """Returns what is known of the certificate of the cell's broker."""
 
@@ -65,7 +65,7 @@ def choose_relays(site: RelayContext, driver: GatewayDriver) -> list[Relay]:
             files.serve_from(directory.with_name(root.name) / "files")
         elif shard.is_depot:
             relays.append(Prefetching(state.node, root, orders, files, north))
-        relays.append(Presence(driver, shard, report))
+        relays.append(ShardPresence(driver, shard, report))
     relays += [report, SavedStatuses(report, directory, site.wall_seconds, write, log)]
     # It comes last, because it keeps all that is left on the vehicles' log topics.
     return [*relays, CellQueries(state.node, state.job, north, south)]

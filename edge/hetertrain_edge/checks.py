@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hetertrain._cli.doctor.checks_link import link_check
 from hetertrain._cli.doctor.checks_node import node_checks
-from hetertrain._cli.doctor.run import Check
+from hetertrain._cli.doctor.run import DoctorCheck
 from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.link.downlink.downlink import Downlink
 from hetertrain_core.link.uplink.uplink import Uplink
@@ -13,7 +13,7 @@ from hetertrain_core.transport.endpoint import Endpoint
 from hetertrain_edge.service import GatewaySettings
 
 
-def gateway_checks(settings: GatewaySettings) -> list[Check]:
+def gateway_checks(settings: GatewaySettings) -> list[DoctorCheck]:
     """Return a gateway's checks; where its cell has a broker of its own, those of both links.
 
     Raises:

@@ -8,7 +8,7 @@ from typing import Any
 
 from hetertrain._cli import Command, enrol_command
 from hetertrain._cli.broker_command import BROKER_RENEW
-from hetertrain._cli.doctor.run import Check, doctor_command
+from hetertrain._cli.doctor.run import DoctorCheck, doctor_command
 from hetertrain_core.base.config import Settings
 
 NEEDS = ("iotcore",)
@@ -41,7 +41,7 @@ def _settings() -> type[Settings]:
     return GatewaySettings
 
 
-def _checks(settings: Any) -> Sequence[Check]:
+def _checks(settings: Any) -> Sequence[DoctorCheck]:
     from hetertrain_edge.checks import gateway_checks
 
     return gateway_checks(settings)

@@ -59,7 +59,7 @@ Batch = tuple[torch.Tensor, torch.Tensor]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Trip:
+class SimulatedTrip:
     """One vehicle's way through the town, one value per second."""
 
     class_index: int
@@ -69,7 +69,7 @@ class Trip:
 
 
 @dataclass(frozen=True, slots=True)
-class Windows:
+class Examples:
     """Examples: standardised inputs and scaled CO2, in the order of the trips."""
 
     inputs: torch.Tensor  # (examples, NUM_INPUTS) float32
@@ -237,17 +237,17 @@ def trips_of(node: Node) -> tuple[int, ...]:
     return trip_split().training_by_class[class_index][place::num_owners]
 
 
-def training_windows(node: Node) -> Windows:
+def training_windows(node: Node) -> Examples:
     """Cut the windows that the node trains on."""
     return _own_windows(node, "training")
 
 
-def own_held_out_windows(node: Node) -> Windows:
+def own_held_out_windows(node: Node) -> Examples:
     """Cut the last tenth of each of the node's trips."""
     return _own_windows(node, "held_out")
 
 
-def _own_windows(node: Node, part: str) -> Windows:
+def _own_windows(node: Node, part: str) -> Examples:
     (index, of), by_class = share_of(node), trip_split().training_by_class
     if of <= len(CLASS_NAMES) * min(map(len, by_class)):
         return _cut(trips_of(node), part)
@@ -255,10 +255,10 @@ def _own_windows(node: Node, part: str) -> Windows:
     num_owners = len(range(class_index, of, len(CLASS_NAMES)))
     whole = _cut(by_class[class_index], part)
     own = slice(len(whole) * place // num_owners, len(whole) * (place + 1) // num_owners)
-    return Windows(whole.inputs[own], whole.targets[own], whole.class_indices[own])
+    return Examples(whole.inputs[own], whole.targets[own], whole.class_indices[own])
 
 
-def cloud_windows() -> Windows:
+def cloud_windows() -> Examples:
     """Cut all windows of the trips that no node holds."""
     return _cut(trip_split().cloud, "all")
 
@@ -279,7 +279,7 @@ def trip_split() -> TripSplit:
 
 
 @cache
-def trips() -> tuple[Trip, ...]:
+def trips() -> tuple[SimulatedTrip, ...]:
     """Load the data set, once per process.
 
     Raises:
@@ -295,7 +295,7 @@ def trips() -> tuple[Trip, ...]:
             arrays[name].astype(np.float32) for name in ("speed", "acceleration", "co2")
         )
         return tuple(
-            Trip(
+            SimulatedTrip(
                 class_index=int(class_index),
                 speed=speed[start:end],
                 acceleration=acceleration[start:end],
@@ -308,7 +308,7 @@ def trips() -> tuple[Trip, ...]:
 
 
 @lru_cache(maxsize=WINDOW_SETS_CACHED_MAX)
-def _cut(trip_indices: tuple[int, ...], part: str) -> Windows:
+def _cut(trip_indices: tuple[int, ...], part: str) -> Examples:
     """Cut trips into windows and keep the ``training``, ``held_out`` or ``all`` part of each."""
     inputs, targets, class_indices = [], [], []
     for trip_index in trip_indices:
@@ -318,14 +318,14 @@ def _cut(trip_indices: tuple[int, ...], part: str) -> Windows:
         inputs.append(trip_inputs[kept])
         targets.append(trip_targets[kept])
         class_indices.append(np.full(len(targets[-1]), trip.class_index))
-    return Windows(
+    return Examples(
         torch.from_numpy(np.concatenate(inputs)),
         torch.from_numpy(np.concatenate(targets)),
         np.concatenate(class_indices),
     )
 
 
-def _windows_of(trip: Trip) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
+def _windows_of(trip: SimulatedTrip) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
     """Return inputs (windows, NUM_INPUTS) and targets (windows,), standardised."""
     speeds, accelerations = (
         np.lib.stride_tricks.sliding_window_view(values, WINDOW_SECONDS)[::STRIDE_SECONDS]

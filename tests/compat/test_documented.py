@@ -17,7 +17,7 @@ from hetertrain_cloud.control.api.users import GUESSES_MAX
 from hetertrain_core.aggregation.pacing.clocks import Clocks
 from hetertrain_core.learning.policy import HOLD_SECONDS
 from hetertrain_core.protocol.link_events import Outgoing
-from hetertrain_core.protocol.messages import Outcome, Update
+from hetertrain_core.protocol.messages import Update, UpdateOutcome
 from hetertrain_core.transport import mqtt
 from hetertrain_core.transport.rate_limit import LimitedConnection
 from hetertrain_lab.driving import DrivingTask
@@ -91,7 +91,7 @@ def ahead() -> Clocks:
     for seq in range(4):
         assert not clocks.withholds("fast")
         clocks.count(merged("fast", seq), 0.0)
-    clocks.count(replace(merged("slow", 0), outcome=Outcome.DUPLICATE), 0.0)
+    clocks.count(replace(merged("slow", 0), outcome=UpdateOutcome.DUPLICATE), 0.0)
     assert clocks.due(0.0) == []
     return clocks
 

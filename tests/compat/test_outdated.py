@@ -12,7 +12,7 @@ from hetertrain_core.link.downlink.downlink import Downlink
 from hetertrain_core.link.outdated import NOTICE, REPEAT_SECONDS
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.frames import pack
-from hetertrain_core.protocol.messages import Outcome, Verdict
+from hetertrain_core.protocol.messages import UpdateOutcome, Verdict
 from hetertrain_core.transport import mqtt
 from tests.support.builders import SilentLink
 from tests.support.compat.old_fleet import OldFleet, queued
@@ -90,7 +90,7 @@ def test_an_update_gets_no_verdict_until_its_node_is_upgraded():
     talk.node.state = replace(talk.node.state, agent="0.9.0.dev0")
     talk.run(400)
 
-    assert [verdict.outcome for verdict in talk.of(Verdict)] == [Outcome.MERGED]
+    assert [verdict.outcome for verdict in talk.of(Verdict)] == [UpdateOutcome.MERGED]
 
 
 @pytest.mark.slow

@@ -22,14 +22,14 @@ from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.learning.layout import ParameterLayout
 from hetertrain_core.protocol.frames import unpack
 from hetertrain_core.protocol.link_events import FrameRefused
-from hetertrain_core.protocol.messages import Outcome, Verdict
+from hetertrain_core.protocol.messages import UpdateOutcome, Verdict
 from hetertrain_core.storage.inbox import Inbox
 from hetertrain_core.storage.model_cache import ModelCache
 from hetertrain_core.storage.notes import seal
 from hetertrain_core.storage.outbox import Outbox
 from hetertrain_core.storage.store import Store
 from hetertrain_core.storage.upgrade import old_codec, prepare_gateway, prepare_vehicle
-from hetertrain_core.storage.upgrade.old_frames import Frame, recode
+from hetertrain_core.storage.upgrade.old_frames import OldFrame, recode
 from hetertrain_core.storage.vector_file import VectorFile
 from hetertrain_edge.updates.backlog import Backlog
 from hetertrain_edge.updates.forwarding import SavedResidual
@@ -139,7 +139,7 @@ def test_another_task_converts_nothing(oldest):
 
 def test_a_vehicle_keeps_its_update_and_its_progress(root):
     ((_, seq),) = queued(root / "car-1", "pending")
-    saved = Frame.read(next((root / "car-1").rglob("progress.frame")).read_bytes())
+    saved = OldFrame.read(next((root / "car-1").rglob("progress.frame")).read_bytes())
     prepare_vehicle(root / "car-1", "another-job", 4096)
     cloud = aggregator(root)
 
@@ -151,7 +151,7 @@ def test_a_vehicle_keeps_its_update_and_its_progress(root):
     assert (update.seq, outbox.found_seq) == (seq, seq + 1)
     assert saved.payload.endswith(progress.delta.tobytes())
     assert not cloud.handle(update, 0.0).verdict.is_refusal
-    assert cloud.handle(update, 0.0).verdict.outcome is Outcome.DUPLICATE
+    assert cloud.handle(update, 0.0).verdict.outcome is UpdateOutcome.DUPLICATE
     assert cloud.handle(replace(update, seq=seq + 1, run_id="other"), 0.0).verdict.is_refusal
 
 
@@ -203,7 +203,7 @@ def test_an_old_copy_in_the_brokers_queue_does_not_settle_the_converted_update(o
     talk.up(talk.node.offer(5, content_of(5, 999), 0.0))
     talk.run(5)
 
-    assert [verdict.outcome for verdict in talk.of(Verdict)] == [Outcome.MERGED]
+    assert [verdict.outcome for verdict in talk.of(Verdict)] == [UpdateOutcome.MERGED]
     assert [refusal.reason for refusal in talk.of(FrameRefused)] == ["frame_version"]
 
 
@@ -269,7 +269,7 @@ def later_checkpoint(folder):
 
 def later_vector(path):
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_bytes(Frame(99, {}, b"\1").packed())
+    path.write_bytes(OldFrame(99, {}, b"\1").packed())
 
 
 @pytest.mark.parametrize(
@@ -306,7 +306,7 @@ def test_another_programs_store_is_left_untouched(tmp_path):
 
 def test_damage_is_not_taken_for_a_later_release(tmp_path):
     (tmp_path / "format").write_text(seal("hetertrain-state-3")[:-1] + "7")
-    (tmp_path / "model.frame").write_bytes(Frame(18, {}, b"\1").packed()[:-1] + b"\3")
+    (tmp_path / "model.frame").write_bytes(OldFrame(18, {}, b"\1").packed()[:-1] + b"\3")
     prepare_gateway(tmp_path, 4096)
 
 

@@ -8,7 +8,7 @@ from tests.support.tasks.dry_runs import dry_run
 from hetertrain import Node, Task, metrics
 from hetertrain._export import GRAPH, WEIGHTS
 from hetertrain._export.check import open_session
-from hetertrain._export.verification import Verification
+from hetertrain._export.verification import ExportVerification
 from hetertrain._sandbox.task_process import judge_export
 from hetertrain_vehicle.trainer.trainer import Trainer
 
@@ -87,7 +87,7 @@ def test_a_trained_detector_s_file_is_verified_and_has_its_metric(kind, steps, l
     for _ in range(steps):
         trainer.step()
     stated = trainer.measure()["map"]
-    with (verification := Verification()).applied():
+    with (verification := ExportVerification()).applied():
         task.export(trainer.model, tmp_path)
     verdict = judge_export(task, lambda: trainer.model, tmp_path, verification)
     assert (verdict.doubts, verdict.runtime.split()[0]) == ({}, "onnxruntime")

@@ -116,7 +116,7 @@ def test_a_deletion_of_the_owners_folder_is_found(monkeypatch):
     def forget(choice):
         shutil.rmtree(choice._packages, ignore_errors=True)
 
-    monkeypatch.setattr(assignment.Choice, "_forget_old", forget)
+    monkeypatch.setattr(assignment.JobChoice, "_forget_old", forget)
 
     with pytest.raises(ViolationError, match="rmtree of packages"):
         play_story("vehicle", 0, chosen=about_orders)

@@ -13,7 +13,7 @@ import pytest
 from hetertrain_core.releases.messages import Release
 from hetertrain_core.releases.release import Manifest
 from hetertrain_vehicle.releases import model_slot
-from hetertrain_vehicle.releases.installation import Install, Offer
+from hetertrain_vehicle.releases.installation import Install, ReleaseOffer
 from hetertrain_vehicle.releases.model_slot import ModelSlot
 from tests.support.nodes.releases import make_release, whole_number
 from tests.support.paths import ROOT
@@ -25,7 +25,7 @@ Made = tuple[str, Release, Manifest]
 def install(slot: ModelSlot, store: Path, made: Made) -> None:
     name, release, manifest = made
     slot.delete(slot.verify().folders - {slot.current})
-    offer = Offer(name, release.manifest, manifest, release.packed)
+    offer = ReleaseOffer(name, release.manifest, manifest, release.packed)
     packed = {file: (base, way) for file, base, way in release.packed}
     slot.install(Install(offer, packed, slot.verify().files), store)
     slot.choose(name)
@@ -35,7 +35,7 @@ def test_weights_that_are_released_twice_have_one_link_as_onnx_demands(tmp_path:
     slot, store = ModelSlot(tmp_path / "slope"), tmp_path / "store"
     install(slot, store, make_release(store, 1))
     name, release, manifest = make_release(store, 1, job="again")
-    offer = Offer(name, release.manifest, manifest, release.packed)
+    offer = ReleaseOffer(name, release.manifest, manifest, release.packed)
 
     slot.install(Install(offer, {}, slot.verify().files), store)
 

@@ -18,7 +18,7 @@ from hetertrain_cloud.control.upkeep.own_certificates import OwnCertificates
 from hetertrain_core.base.errors import ControlError, TransportError
 from hetertrain_core.identity.broker_renewal import BrokerRenewer
 from hetertrain_core.identity.enrolment import LOOK_SECONDS, Renewer, write_enrolment
-from hetertrain_core.identity.issued import Enrolment
+from hetertrain_core.identity.issued import VerifiedEnrolment
 from hetertrain_core.identity.security import Signer, Verifier, read_certificate
 from hetertrain_core.identity.signing import check_signature
 from hetertrain_core.protocol import topics
@@ -34,7 +34,9 @@ URL = "https://testserver"
 class Car:
     def __init__(self, years: Years, name: str) -> None:
         self.years, self.name, self.folder = years, name, years.directory / name
-        write_enrolment(self.folder, URL, Enrolment(**years.bench.enrol(years.admin, name)), None)
+        write_enrolment(
+            self.folder, URL, VerifiedEnrolment(**years.bench.enrol(years.admin, name)), None
+        )
         self.start()
 
     def start(self) -> None:

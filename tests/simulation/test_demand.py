@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hetertrain._cli.broker_check import demand
-from hetertrain._cli.broker_check.demand import Fleet, demands
+from hetertrain._cli.broker_check.demand import FleetLoad, demands
 from hetertrain_cloud.aggregator import service as aggregator
 from hetertrain_core.aggregation.pacing.period import TIMINGS, Period
 from hetertrain_core.base.logging import silent_logger
@@ -27,16 +27,16 @@ from tests.support.simulation.connections import measure
 @pytest.mark.parametrize(
     ("fleet", "start", "end", "round_trip_seconds"),
     [
-        (Fleet(vehicles=6, online=6, model_bytes=40_000), 5, 25, 0.04),
-        (Fleet(vehicles=6, online=6, model_bytes=40_000, gateways=2), 5, 25, 0.04),
-        (Fleet(vehicles=4, online=4, model_bytes=40_000, step_seconds=1), 100, 200, 1.0),
-        (Fleet(vehicles=4, online=4, model_bytes=40_000, pace_seconds=5), 10, 50, 0.04),
-        (Fleet(vehicles=3, online=3, model_bytes=200_000, tier=TIERS["t0"]), 10, 30, 0.04),
+        (FleetLoad(vehicles=6, online=6, model_bytes=40_000), 5, 25, 0.04),
+        (FleetLoad(vehicles=6, online=6, model_bytes=40_000, gateways=2), 5, 25, 0.04),
+        (FleetLoad(vehicles=4, online=4, model_bytes=40_000, step_seconds=1), 100, 200, 1.0),
+        (FleetLoad(vehicles=4, online=4, model_bytes=40_000, pace_seconds=5), 10, 50, 0.04),
+        (FleetLoad(vehicles=3, online=3, model_bytes=200_000, tier=TIERS["t0"]), 10, 30, 0.04),
     ],
     ids=["direct", "gateways", "slow steps", "set pace", "full budgets"],
 )
 def test_the_computed_rates_cover_those_of_a_simulated_fleet(
-    fleet: Fleet, start: float, end: float, round_trip_seconds: float
+    fleet: FleetLoad, start: float, end: float, round_trip_seconds: float
 ) -> None:
     measured, computed = measure(fleet, start, end, round_trip_seconds), demands(fleet)
 
@@ -55,7 +55,7 @@ def test_the_computed_rates_cover_those_of_a_simulated_fleet(
 def test_the_period_is_the_one_on_which_an_aggregator_settles(
     step_seconds: float, model_bytes: int
 ) -> None:
-    fleet = Fleet(vehicles=1, online=1, model_bytes=model_bytes, step_seconds=step_seconds)
+    fleet = FleetLoad(vehicles=1, online=1, model_bytes=model_bytes, step_seconds=step_seconds)
     period = Period(TIMINGS, TIERS)
     names = {"node": "car", "job": "job", "cell": "cloud", "tier": "t2", "role": "vehicle"}
     state = NodeState(**names, is_online=True, active=1, awaits=-1, step_seconds=step_seconds)
@@ -73,7 +73,7 @@ def test_the_file_servers_rates_are_those_of_a_download(tmp_path: Path) -> None:
 
     num_requests = fetch(downloads, uplink(tier="t1"), FileServer(tmp_path, wire.publish), wire)
 
-    fleet = Fleet(vehicles=1, online=1, model_bytes=len(CONTENT), tier=TIERS["t1"])
+    fleet = FleetLoad(vehicles=1, online=1, model_bytes=len(CONTENT), tier=TIERS["t1"])
     server, seconds = demands(fleet)["file server"], demand.DOWNLOAD_SECONDS
     assert wire.num_bytes == pytest.approx(server.sends.bytes * seconds, rel=0.1)
     assert num_requests == pytest.approx(server.receives.messages * seconds, rel=0.1)

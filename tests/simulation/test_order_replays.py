@@ -18,7 +18,7 @@ from hetertrain_core.protocol.exchanges.reports import LogLines, LogRequest
 from hetertrain_core.protocol.exchanges.shards import CellList
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.messages import Assignment, JobOrder
-from hetertrain_vehicle.releases.assignment import Choice
+from hetertrain_vehicle.releases.assignment import JobChoice
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.virtual_agent import NODE, Data, Run
 from tests.support.simulation.years import Years
@@ -102,7 +102,7 @@ def test_after_a_restart_old_orders_are_refused_and_the_newest_apply_again(fleet
     assert fleet.hear(*new) == new, "a replay makes the cloud send nothing"
     assert fleet.follows(new)
 
-    fleet.run.choice = Choice(fleet.owners, silent_logger())  # Its owner no longer sets the job.
+    fleet.run.choice = JobChoice(fleet.owners, silent_logger())  # Its owner no longer sets the job.
     assert fleet.drive(old[0]) == [new[0]]
     assert fleet.run.agent._releases._order is None
 

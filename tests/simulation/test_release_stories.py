@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from hetertrain_cloud.control.releases.rollout import assigned_releases, rollout
-from hetertrain_cloud.control.releases.rollout.stage_tally import Stage
+from hetertrain_cloud.control.releases.rollout.stage_tally import RolloutStage
 from hetertrain_core.releases.canary.canary_period import CanaryPeriod
 from hetertrain_core.releases.files.downloads import Downloads
 from hetertrain_lab.sim.stories.releases.story import simulate_releases
@@ -60,9 +60,9 @@ BUGS = [
     (Downloads, "_resume", "st_size - 1", "st_size", "next release reaches", 48),
     (rollout, "hear", "dict(records)", "dict(records) if is_online else {}", "durable", 0),
     (rollout, "step", "not in OFFERED", "!= Phase.ROLLING_OUT", "after completion", 52),
-    (Stage, "__init__", "bool(each.is_good)", "True", "silence completes", 0),
+    (RolloutStage, "__init__", "bool(each.is_good)", "True", "silence completes", 0),
     (
-        Stage,
+        RolloutStage,
         "verdicts_needed",
         "quorum - num_failed",
         "self.rollout.vehicles_min",

@@ -20,7 +20,7 @@ from hetertrain_core.releases.packages.packages import (
     public_bytes,
     publish,
 )
-from hetertrain_vehicle.releases.assignment import Choice
+from hetertrain_vehicle.releases.assignment import JobChoice
 from hetertrain_vehicle.releases.stored_assignment import StoredAssignment
 from hetertrain_vehicle.releases.trust import ANNOUNCED
 from tests.support.cloud.control import code, control_plane
@@ -137,7 +137,7 @@ def test_a_revoked_publishers_package_stays_but_no_further_one_is_installed(tmp_
     settings = Car(tmp_path).settings.model_copy(update={"allow_weak_sandbox": True})
     settings.directory.mkdir(exist_ok=True)
     choice, source, file = (
-        Choice(settings, silent_logger()),
+        JobChoice(settings, silent_logger()),
         tmp_path / "task.py",
         tmp_path / "file",
     )

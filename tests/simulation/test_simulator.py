@@ -15,14 +15,14 @@ from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.learning.policy import SYNC_PRESETS
 from hetertrain_core.link.downlink.downlink import Downlink
 from hetertrain_core.link.uplink.uplink import Uplink
-from hetertrain_lab.sim.fleet import Result
+from hetertrain_lab.sim.fleet import SimulationResult
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.scenario import load_scenario, parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, simulate
 from hetertrain_lab.sim.stories import fuzz
 from hetertrain_lab.sim.stories.fuzz import fuzz_one, random_scenario
 from hetertrain_vehicle.driver.saved_progress import SavedProgress
-from hetertrain_vehicle.worker.unsent_work import Progress
+from hetertrain_vehicle.worker.unsent_work import UnsentProgress
 from tests.support.processes.commands import run_program
 
 FLEET = {
@@ -47,7 +47,7 @@ FLEET = {
 }
 
 
-def digests(result: Result) -> tuple[str, str]:
+def digests(result: SimulationResult) -> tuple[str, str]:
     return result.model_digest, result.event_digest
 
 
@@ -124,8 +124,10 @@ def test_an_update_that_is_admitted_too_late_is_found(monkeypatch):
 
 def test_minimising_a_scenario_sends_no_hostile_values(monkeypatch):
     monkeypatch.setattr(fuzz, "simulate", lambda *_: None)
-    monkeypatch.setattr(fuzz, "_send_hostile_values", lambda seed, _: fuzz.Failure(seed, (), ""))
-    failure = fuzz.Failure(fuzz.HOSTILE_EVERY - 1, (), "it needs the whole scenario")
+    monkeypatch.setattr(
+        fuzz, "_send_hostile_values", lambda seed, _: fuzz.FailedScenario(seed, (), "")
+    )
+    failure = fuzz.FailedScenario(fuzz.HOSTILE_EVERY - 1, (), "it needs the whole scenario")
 
     assert fuzz.minimise(failure) == failure
 
@@ -167,7 +169,7 @@ def test_an_update_counted_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> No
 def test_progress_that_comes_back_after_a_crash_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     load = SavedProgress.load
 
-    def careless(self: SavedProgress, layout: str, run_id: str) -> Progress | None:
+    def careless(self: SavedProgress, layout: str, run_id: str) -> UnsentProgress | None:
         found = self.file.load()
         if found is None:
             return None

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from hetertrain_cloud.aggregator.merge.aggregator import Aggregator
 from hetertrain_cloud.store.history import add_evaluation, add_result, add_row, open_store
-from hetertrain_cloud.store.records.evaluation_record import Record
+from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord
 from hetertrain_core import codec
 from hetertrain_core.aggregation.gate import Gate
 from hetertrain_core.base.reasons import Code, Coded, reasons_in
@@ -34,14 +34,14 @@ from hetertrain_core.protocol.messages import (
     NO_UPDATE,
     FleetMoments,
     NodeState,
-    Outcome,
     Trained,
     Update,
+    UpdateOutcome,
     Verdict,
 )
 from hetertrain_core.protocol.model import Checkpoint, Model
 from hetertrain_core.storage.store import FILE, Write, seal
-from hetertrain_core.storage.writer import Done, Job, Lane
+from hetertrain_core.storage.writer import DiskJob, Done, Lane
 from hetertrain_vehicle.worker.worker import Worker
 
 LAYOUT = "test-layout"
@@ -136,7 +136,7 @@ def note_results(directory, version, digest, *results, **more):
     """Add nodes' results for a version, and the evaluation that they come to."""
     known = {"version": version, "source": "nodes", "digest": digest}
     with closing(sqlite3.connect(directory / FILE)) as database, database:
-        add_evaluation(database, Record(**known | {"summary": summarise(results)} | more))
+        add_evaluation(database, EvaluationRecord(**known | {"summary": summarise(results)} | more))
         for result in results:
             add_result(database, replace(result, version=version))
 
@@ -200,12 +200,12 @@ def seen(node: str, active: int = 1) -> NodeState:
 
 def merged(node: str, seq: int) -> Verdict:
     """Return the verdict on what was merged."""
-    return Verdict(node=node, seq=seq, outcome=Outcome.MERGED)
+    return Verdict(node=node, seq=seq, outcome=UpdateOutcome.MERGED)
 
 
 def refusal(node: str, reason: str, detail: str = "why", **more: Any) -> Verdict:
     """Return the verdict that an update is not merged; ``more`` sets other fields."""
-    usual = {"seq": 1, "outcome": Outcome.REJECTED}
+    usual = {"seq": 1, "outcome": UpdateOutcome.REJECTED}
     return Verdict(node=node, reason=reason, detail=detail, **usual | more)
 
 
@@ -237,9 +237,9 @@ class SlowDisk:
     """A disk that does its jobs when the test says so."""
 
     def __init__(self) -> None:
-        self.jobs: list[Job] = []
+        self.jobs: list[DiskJob] = []
 
-    def run(self, job: Job) -> None:
+    def run(self, job: DiskJob) -> None:
         self.jobs.append(job)
 
     def perform(self, lane: Lane) -> Done:
@@ -253,5 +253,5 @@ class SlowDisk:
 
 
 def write_now(do, _now):
-    """Stand for ``Stores.write_file``."""
+    """Stand for ``GatewayStores.write_file``."""
     do()

@@ -37,7 +37,7 @@ from hetertrain_core.link.host import REAL_HOST, Host
 from hetertrain_core.link.service import Mailbox, Stop, instance_guard, report_damage, resident_mib
 from hetertrain_core.link.uplink.evaluation_client import EvaluationClient
 from hetertrain_core.link.uplink.log_share import LogShare
-from hetertrain_core.link.uplink.received import Cause
+from hetertrain_core.link.uplink.received import DownloadCause
 from hetertrain_core.link.uplink.uplink import Uplink
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.exchanges.inventory import InventoryRequest
@@ -65,17 +65,17 @@ from hetertrain_vehicle.link.listed_shards import ListedShards
 from hetertrain_vehicle.link.used_broker import UsedBroker
 from hetertrain_vehicle.own_entries import private_entries
 from hetertrain_vehicle.private.kind import note_privacy, works_privately
-from hetertrain_vehicle.queries.evaluations import Evaluations
+from hetertrain_vehicle.queries.evaluations import QueryEvaluations
 from hetertrain_vehicle.queries.queries import Answered, AnsweringProcess, Queries
 from hetertrain_vehicle.recording.orders import RecordOrders
-from hetertrain_vehicle.releases.assignment import Choice
+from hetertrain_vehicle.releases.assignment import JobChoice
 from hetertrain_vehicle.releases.own_inventory import OwnInventory
 from hetertrain_vehicle.releases.package_files import PackageFiles
-from hetertrain_vehicle.releases.package_gate import Admission, PackageGate
+from hetertrain_vehicle.releases.package_gate import PackageDecision, PackageGate
 from hetertrain_vehicle.releases.releases import Releases
 from hetertrain_vehicle.releases.stored_assignment import StoredAssignment
 from hetertrain_vehicle.rules.allowance import Transfers
-from hetertrain_vehicle.rules.budgets import Ledger
+from hetertrain_vehicle.rules.budgets import BudgetLedger
 from hetertrain_vehicle.rules.network_type import LinkType
 from hetertrain_vehicle.rules.permission import Circumstances, Permission, Permissions
 from hetertrain_vehicle.running_settings import publish_settings
@@ -120,7 +120,7 @@ class Agent:
         self,
         settings: VehicleSettings,
         trainers: TrainerSource,
-        choice: Choice | None = None,
+        choice: JobChoice | None = None,
         *,
         is_private: bool | None = None,
         takes_signals: bool = True,
@@ -149,7 +149,7 @@ class Agent:
         self._mailbox: Mailbox[Input] = host.new_mailbox()
         self._log = get_logger(node=settings.node)
         self._trainer = TrainerSupervisor(trainers, self._mailbox.put, self._log, host.monotonic)
-        ledger = Ledger(settings.directory, settings.limits, self._log)
+        ledger = BudgetLedger(settings.directory, settings.limits, self._log)
         table = SignalTable(settings.signals_seconds_max)
         self._permissions = Permissions(
             settings.train_when,
@@ -164,7 +164,10 @@ class Agent:
         self._downloads = Downloads(
             settings.directory / "files", self._log, own_files=lambda: bases.find().values()
         )
-        self._gate, self._admission = PackageGate(settings, self._downloads, ledger), Admission()
+        self._gate, self._admission = (
+            PackageGate(settings, self._downloads, ledger),
+            PackageDecision(),
+        )
         self._releases = Releases(settings, self._downloads, self._run_on_disk, self._log)
         self._state_signer = StateSigner(settings.node)
         if choice is None:  # A choice stores the assignment itself, and outlives this agent.
@@ -237,7 +240,7 @@ class Agent:
         self._answering = AnsweringProcess(settings, self._mailbox.put)
         keys = self._driver.uplink.sign, self._driver.uplink.check
         owners = settings if self._choice is None else self._choice.owner_settings
-        self._evaluations = Evaluations(owners, self._downloads)
+        self._evaluations = QueryEvaluations(owners, self._downloads)
         start = self._answering.start
         self._questions = Queries(settings, start, keys, self._log, self._evaluations)
         self._trainer.driver = self._driver
@@ -432,14 +435,14 @@ class Agent:
         code = "" if self._choice is None else self._choice.lacks
         own = [code] if code else []
         self._link.received.files = files = {
-            **dict.fromkeys(own, Cause.PACKAGE),
-            **dict.fromkeys(self._releases.lacks, Cause.RELEASE),
-            **dict.fromkeys(self._evaluations.lacks, Cause.EVALUATION),
+            **dict.fromkeys(own, DownloadCause.PACKAGE),
+            **dict.fromkeys(self._releases.lacks, DownloadCause.RELEASE),
+            **dict.fromkeys(self._evaluations.lacks, DownloadCause.EVALUATION),
         }
         self._downloads.want(list(files))
         packages = [*own, *self._evaluations.packages]
         network = self._permissions.network(now) if packages else ""
-        self._admission = self._gate.admit(packages, network, now).get(code, Admission())
+        self._admission = self._gate.admit(packages, network, now).get(code, PackageDecision())
         if self._choice is not None and code:
             if self._admission.missing:
                 self._choice.await_libraries(self._admission.missing)
@@ -585,7 +588,7 @@ class Agent:
             self._answering.interrupt()
         self._link.publish(self._questions.poll(now, may_evaluate=may_evaluate))
 
-    def _check_scratch(self, choice: Choice, now: float) -> None:
+    def _check_scratch(self, choice: JobChoice, now: float) -> None:
         """Stop a task that fills the disk. What it writes depends on the data, so a pinned vehicle
         stays in the job, and reports zeros.
         """

@@ -14,7 +14,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from hetertrain._cli import Command, enrol_command
-from hetertrain._cli.doctor.run import Check, doctor_command
+from hetertrain._cli.doctor.run import DoctorCheck, doctor_command
 from hetertrain._cli.table import build_table, print_json, stdout_console
 from hetertrain_core.base.config import Settings, flag_name, flags_of, forget_secrets
 from hetertrain_core.base.errors import LayoutError, SettingsError, TrainError, install_advice
@@ -121,10 +121,10 @@ def _work_as_assigned(settings: VehicleSettings) -> int:
     from hetertrain_core.base.logging import get_logger
     from hetertrain_core.storage.upgrade.formats import check_folder
     from hetertrain_vehicle.agent import Agent
-    from hetertrain_vehicle.releases.assignment import Choice
+    from hetertrain_vehicle.releases.assignment import JobChoice
 
     check_folder(settings.directory)  # The choice tidies the folder before an agent looks at it.
-    choice = Choice(settings, get_logger(node=settings.node))
+    choice = JobChoice(settings, get_logger(node=settings.node))
     stopping = _Stopping()
     while True:
         chosen = choice.settings()
@@ -185,7 +185,7 @@ def run_inspect(arguments: argparse.Namespace) -> int:
     """Show what would leave the vehicle; send nothing."""
     from hetertrain_vehicle.private.kind import works_privately
     from hetertrain_vehicle.queries import disclosure
-    from hetertrain_vehicle.releases.assignment import Choice
+    from hetertrain_vehicle.releases.assignment import JobChoice
 
     _use_running_settings(arguments)
     if arguments.recordings:
@@ -194,7 +194,7 @@ def run_inspect(arguments: argparse.Namespace) -> int:
     statistics = disclosure.describe(arguments.settings)
     if arguments.statistics:
         return _inspect_statistics(arguments, privacy, statistics)
-    choice = None if arguments.settings.job else Choice.of_agent(arguments.settings)
+    choice = None if arguments.settings.job else JobChoice.of_agent(arguments.settings)
     settings = arguments.settings if choice is None else choice.settings()
     if not arguments.json and settings.may_have_recordings:
         _show_recordings(arguments)  # First: a task that still waits for them fails below.
@@ -459,7 +459,7 @@ def _settings() -> type[Settings]:
     return VehicleSettings
 
 
-def _checks(settings: Any) -> Sequence[Check]:
+def _checks(settings: Any) -> Sequence[DoctorCheck]:
     from hetertrain_vehicle.commands.checks import vehicle_checks
 
     return vehicle_checks(settings)

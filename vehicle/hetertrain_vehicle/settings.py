@@ -26,7 +26,7 @@ from hetertrain_core.storage.earlier_names import earlier_names
 from hetertrain_core.transport.endpoint import is_in_tpm
 from hetertrain_core.transport.mqtt import Endpoint
 from hetertrain_vehicle.rules.allowance import RESERVE_SHARE
-from hetertrain_vehicle.rules.budgets import ANY, LINK_TYPES, Limits
+from hetertrain_vehicle.rules.budgets import ANY, LINK_TYPES, BudgetLimits
 
 if TYPE_CHECKING:
     from hetertrain_vehicle.rules.privacy import PrivacyBudget
@@ -445,9 +445,9 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         )
 
     @property
-    def limits(self) -> Limits:
+    def limits(self) -> BudgetLimits:
         """What training may use up."""
-        return Limits(
+        return BudgetLimits(
             self.megabytes_per_month,
             self.processor_seconds_per_day,
             self.disk_mib,

@@ -15,7 +15,7 @@ from hetertrain_bench.learning.trials import causes, forecasts
 from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.protocol import topics
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
-from hetertrain_lab.demo.fleet import Fleet, FleetPlan
+from hetertrain_lab.demo.fleet import FleetPlan, ProcessFleet
 from hetertrain_lab.demo.monitor import Monitor, await_condition
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
 from hetertrain_lab.sim.simulator import simulate
@@ -76,7 +76,7 @@ def compare_with_processes(bench: Bench) -> Results:
             directory=directory,
         )
         monitor = ends.enter_context(Monitor(broker.host, broker.port, plan.job))
-        fleet = Fleet(plan)
+        fleet = ProcessFleet(plan)
         ends.callback(fleet.stop)
         fleet.start()
         real = _between(*(_await_totals(monitor, seconds) for seconds in WINDOW))

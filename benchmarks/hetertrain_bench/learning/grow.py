@@ -26,9 +26,9 @@ from torch.utils.data import DataLoader, TensorDataset
 from hetertrain._task import Batch, Node, Task
 from hetertrain._task.names import names_metadata
 from hetertrain_bench.harness import Bench, Results, Target, medians, missed
-from hetertrain_lab.sim.scenario import Learning, Scenario, Vehicles
+from hetertrain_lab.sim.scenario import Learning, Scenario, VehicleGroup
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
-from hetertrain_lab.sim.world import Evaluation
+from hetertrain_lab.sim.world import VersionMetrics
 
 SEEDS = (21, 22, 23)
 SIGNALS = ("along", "across", "lane", "vertical", "yaw", "speed")
@@ -154,7 +154,7 @@ def run_one(seed: int, seconds: float) -> list[Results]:
     return rows
 
 
-def _compare(grown: list[Evaluation], fresh: list[Evaluation]) -> Results:
+def _compare(grown: list[VersionMetrics], fresh: list[VersionMetrics]) -> Results:
     target = _final(fresh)
     return {
         "times_sooner": _reached(fresh, target) / _reached(grown, target),
@@ -171,7 +171,7 @@ def _train(
     parameters: dict[str, Any],
     start: Path | None = None,
     saves: Path | None = None,
-) -> list[Evaluation]:
+) -> list[VersionMetrics]:
     """Run one job, and return its evaluations. ``saves`` gets its last averaged model."""
     learning = Learning(
         task=f"{__name__}:GrowingTask",
@@ -185,7 +185,7 @@ def _train(
         seconds=seconds,
         evaluation_seconds=seconds / EVALUATIONS,
         pacing="fixed",
-        vehicles=(Vehicles(count=NUM_CARS, step_seconds=(0.05, 0.2)),),
+        vehicles=(VehicleGroup(count=NUM_CARS, step_seconds=(0.05, 0.2)),),
         learning=learning,
     )
     with memory_directory() as directory:
@@ -198,10 +198,10 @@ def _train(
     return list(result.evaluations)
 
 
-def _final(evaluations: list[Evaluation]) -> float:
+def _final(evaluations: list[VersionMetrics]) -> float:
     return float(np.mean([each.metrics["error"] for each in evaluations[-FINAL_EVALUATIONS:]]))
 
 
-def _reached(evaluations: list[Evaluation], target: float) -> float:
+def _reached(evaluations: list[VersionMetrics], target: float) -> float:
     """Return the seconds until a trained version first has at most this error."""
     return next((e.seconds for e in evaluations if e.version and e.metrics["error"] <= target), inf)

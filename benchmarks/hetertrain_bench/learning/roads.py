@@ -21,7 +21,7 @@ from hetertrain_core.base.errors import SettingsError, TrainError
 from hetertrain_core.evaluation.evaluation import summarise
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.sim.learning.folders import find_folders
-from hetertrain_lab.sim.scenario import Learning, Scenario, Vehicles, plan_vehicles
+from hetertrain_lab.sim.scenario import Learning, Scenario, VehicleGroup, plan_vehicles
 from hetertrain_lab.sim.simulator import simulate
 
 TASK = Path(__file__).resolve().parents[3] / "examples" / "roads" / "roads.py"
@@ -113,7 +113,7 @@ def run_one(
 
 def _scenario(learning: Learning, count: int, steps: int) -> Scenario:
     """Plan gateways that differ fourfold in speed, and make so many steps on average."""
-    group = Vehicles(count=count, step_seconds=(0.05, 0.2), rate_bits_per_second=(1e6, 1e8))
+    group = VehicleGroup(count=count, step_seconds=(0.05, 0.2), rate_bits_per_second=(1e6, 1e8))
     scenario = Scenario(name="roads", installed=True, vehicles=(group,), learning=learning)
     rate = sum(1 / plan.step_seconds for plan in plan_vehicles(scenario, "cloud"))
     seconds = steps * count / rate

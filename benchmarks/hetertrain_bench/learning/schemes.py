@@ -22,7 +22,7 @@ from itertools import product
 from typing import Any
 
 from hetertrain_bench.harness import median
-from hetertrain_lab.sim.fleet import Result
+from hetertrain_lab.sim.fleet import SimulationResult
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario, plan_vehicles
 from hetertrain_lab.sim.simulator import simulate
 
@@ -186,7 +186,7 @@ class Run:
     """What one seed of one trial came to."""
 
     trial: Tuning
-    result: Result
+    result: SimulationResult
 
     @property
     def final(self) -> float:

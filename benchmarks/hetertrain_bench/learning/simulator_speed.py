@@ -22,10 +22,10 @@ from hetertrain_bench.learning.stability.models import perceptron
 from hetertrain_lab.digits import NUM_DIGITS
 from hetertrain_lab.driving import Batch, shuffled_batches
 from hetertrain_lab.sim.refusals import ExplainedFleet
-from hetertrain_lab.sim.scenario import Learning, Scenario, Vehicles
+from hetertrain_lab.sim.scenario import Learning, Scenario, VehicleGroup
 from hetertrain_lab.sim.simulator import memory_directory
 
-VEHICLES = Vehicles(
+VEHICLES = VehicleGroup(
     count=6, step_seconds=(10**-0.5, 10**0.5), rate_bits_per_second=(1e6, 100e6), step_jitter=0.1
 )
 SECONDS, QUICK_SECONDS = 120.0, 15.0

@@ -14,7 +14,7 @@ from hetertrain._task import Node
 from hetertrain_bench.fashion import NUM_LABELS, read_images
 from hetertrain_bench.pretrained.resnet import OWN_SHARE, FashionResNet
 from hetertrain_bench.pretrained.workload import VEHICLES, Workload
-from hetertrain_cloud.forecast.schedule import DAY_SECONDS, Schedule, Trip
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, IgnitionSpan, UsageSchedule
 from hetertrain_core.learning.algorithm import long_turn_steps
 from hetertrain_core.learning.recipe import RECIPE
 from hetertrain_lab.baselines.turns import trips_of
@@ -23,7 +23,7 @@ from hetertrain_lab.driving import read_share
 from hetertrain_lab.sim.scenario import Scenario
 
 NUM_CARS = NUM_LABELS
-SCHEDULE = Schedule(unevenness=3)
+SCHEDULE = UsageSchedule(unevenness=3)
 EVALUATION_SECONDS = 7200.0
 
 
@@ -69,7 +69,7 @@ class Race:
             }
         )
 
-    def trips(self, seed: int) -> list[list[Trip]]:
+    def trips(self, seed: int) -> list[list[IgnitionSpan]]:
         """Return each car's trips, as the simulator plans them."""
         return trips_of(self.scenario(), seed)
 

@@ -33,7 +33,7 @@ from hetertrain_cloud.operator.releases.publishing import Keys
 from hetertrain_core.base.errors import HetertrainError
 from hetertrain_core.base.url_paths import url_path
 from hetertrain_core.identity.control import ControlClient
-from hetertrain_core.link.uplink.received import OTHER, Cause
+from hetertrain_core.link.uplink.received import OTHER, DownloadCause
 from hetertrain_lab.demo.machine import cpu_seconds, memory_mib
 from hetertrain_lab.demo.proxy import ShapingProxy
 
@@ -174,7 +174,7 @@ class _Meter:
         def has_moved() -> bool:
             nonlocal earlier_bytes
             if self._live.get("tier", PEER_TIER) != PEER_TIER:
-                earlier_bytes = self._in_phase()[Cause.VERSIONS]
+                earlier_bytes = self._in_phase()[DownloadCause.VERSIONS]
             return self._live.get("tier") == PEER_TIER
 
         self._await(has_moved, "the faster tier")
@@ -202,7 +202,7 @@ class _Meter:
         newest = max(self._client.get(url_path("jobs", JOB))["version"] or 0, self._live["version"])
         self._await(lambda: self._live.get("version", -1) > newest, "the next version")
         causes = self._in_phase()
-        return (sum(causes.values()) - causes[Cause.EVALUATION]) / self._model_bytes
+        return (sum(causes.values()) - causes[DownloadCause.EVALUATION]) / self._model_bytes
 
     def _at_next_step(self, trainee: _Trainee) -> tuple[float, int]:
         self._await_step_after(trainee, trainee.steps())
@@ -212,7 +212,7 @@ class _Meter:
         self._await(lambda: trainee.steps() > step, "the next step")
 
     def _causes(self) -> dict[str, int]:
-        return self._live.get("bytes_down_by_cause") or dict.fromkeys((*Cause, OTHER), 0)
+        return self._live.get("bytes_down_by_cause") or dict.fromkeys((*DownloadCause, OTHER), 0)
 
     def _in_phase(self) -> dict[str, int]:
         return {cause: each - self._before[cause] for cause, each in self._causes().items()}
@@ -230,7 +230,7 @@ class _Meter:
                 )
                 self._live = live if live and live["is_online"] else {}
                 if (version := self._live.get("measured", -1)) > max(self._evaluated):
-                    self._evaluated[version] = self._causes()[Cause.EVALUATION]
+                    self._evaluated[version] = self._causes()[DownloadCause.EVALUATION]
 
 
 def _state_of(directory: Path, name: str) -> Path:

@@ -16,7 +16,7 @@ from hetertrain_bench.pretrained.baselines import Rounds, turn
 from hetertrain_bench.pretrained.cars import EVALUATION_SECONDS, NUM_CARS, Mark, Race
 from hetertrain_bench.pretrained.workload import accuracy_of
 from hetertrain_cloud.evaluation.evaluator import Average
-from hetertrain_cloud.forecast.schedule import DAY_SECONDS, Trip
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, IgnitionSpan
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_core.protocol.topics import CLOUD_CELL
 from hetertrain_lab.baselines.server import Server, StepRule
@@ -51,7 +51,7 @@ class OnlineRounds:
         self._trainers = [self._task.trainer(n) for n in scenario.learning.nodes(NUM_CARS, seed)]
         self._server = Server(self._task.initial, self._task.layout.buffers())
         self._average, self._averaged = Average(), self._task.initial
-        self._waiting: dict[int, tuple[Trip, int]] = {}
+        self._waiting: dict[int, tuple[IgnitionSpan, int]] = {}
         """Each idle car's trip, and the rounds that are left of it."""
         self._num_busy = self._num_trips = self._num_bytes = 0
         self.steps, self._allowed = [0] * NUM_CARS, [0] * NUM_CARS
@@ -89,7 +89,7 @@ class OnlineRounds:
                 trips=self._num_trips / NUM_CARS,
             )
 
-    def _switch_on(self, car: int, trip: Trip) -> None:
+    def _switch_on(self, car: int, trip: IgnitionSpan) -> None:
         self._num_trips += 1
         self._allowed[car] += self._race.turn_steps(self._plans[car].step_seconds)
         self._trainers[car].reset_optimizer()  # The power cut has erased its state, as on our side.
@@ -113,7 +113,7 @@ class OnlineRounds:
                 self._clock.at(now + seconds, ending)
 
     def _arrive(
-        self, car: int, base: Checkpoint, steps: int, num_bytes: int, rest: tuple[Trip, int]
+        self, car: int, base: Checkpoint, steps: int, num_bytes: int, rest: tuple[IgnitionSpan, int]
     ) -> None:
         trainer = self._trainers[car]
         trainer.load(base.vector, base.integers)

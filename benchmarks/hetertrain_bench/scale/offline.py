@@ -18,7 +18,7 @@ import numpy as np
 from hetertrain._task import Task
 from hetertrain_bench.harness import Bench, Results, Target, median, missed
 from hetertrain_bench.scale.offline_tasks import Name, OfflineTask, load_problem, pooled_error
-from hetertrain_cloud.forecast.schedule import Trip
+from hetertrain_cloud.forecast.schedule import IgnitionSpan
 from hetertrain_core.learning.recipe import DAY, HOUR
 from hetertrain_lab.sim.processes import GatewayProcess, VehicleProcess
 from hetertrain_lab.sim.scenario import NodePlan, Scenario, parse_scenario
@@ -202,9 +202,11 @@ def _scenario[N: str](case: Cars[N] | Buses, learning: Results, way: str) -> Sce
 class _Depot(SimulatedFleet):
     """Its buses arrive within minutes, and leave an hour before the run ends."""
 
-    def _make_vehicle(self, plan: NodePlan, index: int, trips: list[Trip] | None) -> VehicleProcess:
+    def _make_vehicle(
+        self, plan: NodePlan, index: int, trips: list[IgnitionSpan] | None
+    ) -> VehicleProcess:
         del trips
         delay = np.random.default_rng((self.seed, index)).random() * ARRIVAL_SECONDS
         start = EVENING_SECONDS + delay
-        stay = Trip(start, self.scenario.seconds - HOUR + delay, start)
+        stay = IgnitionSpan(start, self.scenario.seconds - HOUR + delay, start)
         return super()._make_vehicle(plan, index, [stay])

@@ -20,7 +20,7 @@ from hetertrain_cloud.store.checkpoints import (
     read_model,
 )
 from hetertrain_cloud.store.history import HEADLINE_NOTE, ROUNDS_NOTE, JobHistory
-from hetertrain_cloud.store.records.code_record import Code, CodeRecord, code_records, note_codes
+from hetertrain_cloud.store.records.code_record import CodeRecord, JobCode, code_records, note_codes
 from hetertrain_cloud.store.records.comparison_record import COMPARISON_NOTE
 from hetertrain_core.base.errors import SettingsError, StoreError
 from hetertrain_core.protocol.model import Checkpoint
@@ -31,12 +31,12 @@ class CodeChange:
     """The difference between an aggregator's code and that of its job's newest version."""
 
     def __init__(
-        self, code: Code, history: JobHistory, checkpoints: CheckpointStore, files: ModelFiles
+        self, code: JobCode, history: JobHistory, checkpoints: CheckpointStore, files: ModelFiles
     ) -> None:
         self._code, self._checkpoints, self._files = code, checkpoints, files
         self._records = code_records(history)
         package = next(iter(history.page(None, 1)), {}).get("package") or code.package
-        before = self._records[-1].code if self._records else Code(package=package)
+        before = self._records[-1].code if self._records else JobCode(package=package)
         self.is_due = code != before
         self.has_new_model = code.generation > before.generation
 

@@ -14,7 +14,7 @@ from dataclasses import asdict
 from hetertrain_cloud.aggregator.merge.aggregator import Aggregator
 from hetertrain_cloud.aggregator.merge.moment_pool import MomentPool
 from hetertrain_cloud.aggregator.upgrade.old_recipes import RECIPES, recipe_of_unnamed
-from hetertrain_cloud.decisions.batch_norm_watch import Watch
+from hetertrain_cloud.decisions.batch_norm_watch import BatchNormWatch
 from hetertrain_cloud.store.checkpoints import Stored
 from hetertrain_cloud.store.new_version import NewVersion
 from hetertrain_core.aggregation.bound import Start, first_statistics
@@ -143,7 +143,7 @@ def new_machine(
         recipe=recipe,
         recipes=RECIPES,
         moments=MomentPool(plan_summary(layout.places)),
-        batch_norm=Watch(layers_of(layout.places), recipe.batch_norm),
+        batch_norm=BatchNormWatch(layers_of(layout.places), recipe.batch_norm),
     )
     machine.optimizer.adopt(strategy)
     machine.optimizer.blocks = blocks_of(layout.places)

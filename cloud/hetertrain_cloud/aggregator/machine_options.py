@@ -7,7 +7,7 @@ same effect in both.
 from __future__ import annotations
 
 from hetertrain_cloud.aggregator.merge.aggregator import Aggregator
-from hetertrain_cloud.decisions.batch_norm_watch import Fit, Mode, Status
+from hetertrain_cloud.decisions.batch_norm_watch import BatchNormStatus, Mode, StatisticsFit
 from hetertrain_core.learning.policy import WeightPolicy
 from hetertrain_core.protocol.events import ConfigRecord
 
@@ -18,8 +18,8 @@ def apply_options(
     *,
     shares_moments: bool,
     offsets_classes: bool = False,
-    before: Status | None = None,
-    fit: Fit | None = None,
+    before: BatchNormStatus | None = None,
+    fit: StatisticsFit | None = None,
 ) -> None:
     """Apply the options ``fix_batch_norm``, ``shared_moment`` and ``class_offset``.
 
@@ -39,7 +39,7 @@ def apply_options(
         machine.batch_norm.begin(mode, machine.checkpoint, before, fit)
 
 
-def batch_norm_status(machine: Aggregator) -> Status | None:
+def batch_norm_status(machine: Aggregator) -> BatchNormStatus | None:
     """Say whether BatchNorm's statistics are fixed; None without such layers, or without sap."""
     watch = machine.batch_norm
     return watch.status if watch.layers and machine.policy.awaits_merge else None

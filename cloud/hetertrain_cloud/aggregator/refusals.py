@@ -16,7 +16,7 @@ from typing import Any
 from hetertrain_cloud.store.history import DISCARDED_NOTE, add_row
 from hetertrain_core.link.cell import Refusal
 from hetertrain_core.protocol.link_events import FrameRefused
-from hetertrain_core.protocol.messages import Bundle, Outcome, PartialSums, Reason, Verdict
+from hetertrain_core.protocol.messages import Bundle, PartialSums, Reason, UpdateOutcome, Verdict
 from hetertrain_core.storage.store import Store
 
 ROWS_MAX = 10_000
@@ -33,7 +33,7 @@ Key = tuple[str, str]
 
 def count_discarded(store: Store, batch: PartialSums | Bundle, verdict: Verdict) -> None:
     """Add the updates that a gateway's batch has lost, or says were lost, to ``DISCARDED_NOTE``."""
-    lost = batch.discarded if verdict.outcome is Outcome.MERGED else 0
+    lost = batch.discarded if verdict.outcome is UpdateOutcome.MERGED else 0
     if verdict.reason == Reason.LEFT_OUT:
         # A gateway that has missed the verdict offers the same batch again, also after a restart.
         last = f"{DISCARDED_NOTE} {batch.node}"
@@ -52,9 +52,9 @@ def quarantined_at_gateway(batch: PartialSums | Bundle, verdict: Verdict) -> lis
     """Return the refusals that a gateway reports. It repeats them until a batch is merged."""
     detail = f"gateway {batch.node} reports that it has refused this update"
     return [
-        Verdict(node=node, seq=seq, outcome=Outcome.QUARANTINED, reason=reason, detail=detail)
+        Verdict(node=node, seq=seq, outcome=UpdateOutcome.QUARANTINED, reason=reason, detail=detail)
         for node, seq, reason in batch.quarantined
-        if verdict.outcome is Outcome.MERGED
+        if verdict.outcome is UpdateOutcome.MERGED
     ]
 
 

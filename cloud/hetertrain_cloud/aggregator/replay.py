@@ -27,7 +27,7 @@ from hetertrain_core.storage.upgrade.formats import OLD_INBOX, check_folder
 
 
 @dataclass(frozen=True, slots=True)
-class Replay:
+class JournalReplay:
     """What repeating a journal showed."""
 
     first_version: int
@@ -48,7 +48,7 @@ class Replay:
         return not self.different and not self.repeated and not self.damaged
 
 
-def replay(directory: Path, layout: ParameterLayout) -> Replay:
+def replay(directory: Path, layout: ParameterLayout) -> JournalReplay:
     """Repeat the journal of the job whose state is in ``directory``.
 
     Raises:
@@ -86,7 +86,7 @@ def replay(directory: Path, layout: ParameterLayout) -> Replay:
             for node, seq, base, *_ in row["contributions"]
         )
     repeated = tuple(sorted(key[:2] for key, count in counts.items() if count > 1))
-    return Replay(first, last, updates, tuple(different), repeated, len(damaged))
+    return JournalReplay(first, last, updates, tuple(different), repeated, len(damaged))
 
 
 def _repeat_runs(

@@ -17,7 +17,7 @@ from typing import Any
 
 from hetertrain_cloud.aggregator.code_change import CodeChange
 from hetertrain_cloud.aggregator.run_id import later_run_id
-from hetertrain_cloud.evaluation.files import ModelFiles, Subject
+from hetertrain_cloud.evaluation.files import EvaluatedModel, ModelFiles
 from hetertrain_cloud.store import history
 from hetertrain_cloud.store.checkpoints import (
     BEST,
@@ -34,7 +34,7 @@ from hetertrain_cloud.store.checkpoints import (
 )
 from hetertrain_cloud.store.erasure import new_alias
 from hetertrain_cloud.store.new_version import NewVersion
-from hetertrain_cloud.store.records.code_record import Code
+from hetertrain_cloud.store.records.code_record import JobCode
 from hetertrain_cloud.store.records.mismatch_record import MISMATCH_NOTE, Mismatch
 from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, read_rollbacks, write_rollbacks
 from hetertrain_core.base.errors import StoreError
@@ -61,7 +61,7 @@ class JobVersions:
         run_id: str,
         keep_journal: bool,
         keep_every: int = 0,
-        code: Code,
+        code: JobCode,
         wall_seconds: Callable[[], float],
         log: Logger,
         names: Mapping[str, str] | None = None,
@@ -267,7 +267,7 @@ class JobVersions:
         first, parameters = newest.version, newest.config.policy.parameters
         if (best := self._best) is not None:
             again = Checkpoint(first - 1, best.vector, best.integers)
-            if not self.files.write(Subject(again, parameters)):
+            if not self.files.write(EvaluatedModel(again, parameters)):
                 raise StoreError(f"cannot keep the best model in {self.directory}")
             new = NewVersion(replace(newest, checkpoint=again), ())
             self._add(new, parameters, 0.0, best.version)

@@ -1,6 +1,6 @@
 """A backup's file: a plain tar stream, written and read in one pass, so that it fits a pipe.
 
-The first member is the ``Header``. The last has the SHA-256 of all before it, in the form of
+The first member is the ``ArchiveHeader``. The last has the SHA-256 of all before it, in the form of
 ``sha256sum``; an archive without it is truncated.
 """
 
@@ -28,7 +28,7 @@ Progress = Callable[[str, int], None]
 """Takes the current member's name, and the bytes of all members so far."""
 
 
-class Header(BaseModel):
+class ArchiveHeader(BaseModel):
     """What an archive is a backup of."""
 
     format: int = FORMAT
@@ -42,7 +42,7 @@ class Header(BaseModel):
     """The fingerprint of the cloud's own, if the archive has its signing key."""
 
 
-class Summary(Header):
+class BackupSummary(ArchiveHeader):
     """What a command has written or read."""
 
     files: int
@@ -80,14 +80,14 @@ class _Tally:
     def lines(self) -> dict[str, bytes]:
         return {name: f"{digest}  {name}\n".encode() for name, digest in self.digests.items()}
 
-    def summary(self, header: Header) -> Summary:
-        return Summary(**header.model_dump(), files=len(self.digests), bytes=self._num_bytes)
+    def summary(self, header: ArchiveHeader) -> BackupSummary:
+        return BackupSummary(**header.model_dump(), files=len(self.digests), bytes=self._num_bytes)
 
 
 class ArchiveWriter:
     """Writes one archive; all methods raise ``OSError``."""
 
-    def __init__(self, stream: IO[bytes], header: Header, progress: Progress) -> None:
+    def __init__(self, stream: IO[bytes], header: ArchiveHeader, progress: Progress) -> None:
         self._stream, self._header, self._tally = stream, header, _Tally(progress)
         text = header.model_dump_json(indent=2).encode()
         self.add(HEADER, io.BytesIO(text), len(text))
@@ -97,7 +97,7 @@ class ArchiveWriter:
         self._write(name, size, self._tally.blocks(name, file, size))
         return self._tally.digests[name]
 
-    def finish(self) -> Summary:
+    def finish(self) -> BackupSummary:
         """Write the checksums, which make the archive complete."""
         lines = self._tally.lines().values()
         self._write(CHECKSUMS, sum(map(len, lines)), lines)
@@ -177,11 +177,11 @@ class ArchiveReader:
         try:
             if (found := json.loads(text)["format"]) > FORMAT:
                 raise self.newer(f"format {found}")
-            self.header = Header.model_validate_json(text)
+            self.header = ArchiveHeader.model_validate_json(text)
         except (ValueError, KeyError, TypeError) as error:
             raise self.damaged(f"{HEADER} cannot be read") from error
 
-    def read(self, take: Callable[[str, Iterator[bytes]], object]) -> Summary:
+    def read(self, take: Callable[[str, Iterator[bytes]], object]) -> BackupSummary:
         """Offer each member's name and content to ``take``, then verify all of them.
 
         Raises:

@@ -14,7 +14,7 @@ from hetertrain_core.base.acceptance import accept_option
 from hetertrain_core.base.errors import SettingsError
 
 if TYPE_CHECKING:
-    from hetertrain_cloud.backup.archive import Progress, Summary
+    from hetertrain_cloud.backup.archive import BackupSummary, Progress
 
 STREAM = "-"
 PROGRESS_SECONDS = 2.0
@@ -155,7 +155,7 @@ def _progress(arguments: argparse.Namespace) -> Progress:
     return show
 
 
-def _report(arguments: argparse.Namespace, verb: str, summary: Summary, note: str) -> str:
+def _report(arguments: argparse.Namespace, verb: str, summary: BackupSummary, note: str) -> str:
     from hetertrain_core.base.text import many
 
     if arguments.json:

@@ -28,10 +28,10 @@ from hetertrain_cloud.backup.archive import (
     DATABASE,
     JOBS,
     SQLITE_FILE,
+    ArchiveHeader,
     ArchiveWriter,
-    Header,
+    BackupSummary,
     Progress,
-    Summary,
     is_member_name,
 )
 from hetertrain_cloud.backup.key_holder import identity_files
@@ -53,7 +53,7 @@ _BY_DIGEST = re.compile(rf"{CONTROL}/files/([0-9a-f]{{64}})")
 
 def back_up(
     settings: CloudSettings, target: Path | IO[bytes], now: datetime, progress: Progress
-) -> Summary:
+) -> BackupSummary:
     """Write a backup to a stream, or to a new private file that appears once it is complete.
     Files that are damaged already are taken as they are, and named in the warnings.
 
@@ -127,7 +127,7 @@ class _Backup:
         self._file = sqlite_file(database)
         self._warnings: list[str] = []
 
-    def write(self, stream: IO[bytes], now: datetime, progress: Progress) -> Summary:
+    def write(self, stream: IO[bytes], now: datetime, progress: Progress) -> BackupSummary:
         settings = self._settings
         # Before the database is pinned: a job that is created later is not missing from it.
         existing = unknown_folders(settings.jobs_directory, ())
@@ -175,11 +175,11 @@ class _Backup:
 
     def _describe(
         self, source: sqlite3.Connection | postgres.Server, now: datetime, key_holder: str
-    ) -> Header:
+    ) -> ArchiveHeader:
         revision = source.execute("SELECT version_num FROM alembic_version").fetchone()
         if revision is None:
             raise BackupError("no_installation", f"{name_of(self._database)} has no schema")
-        return Header(
+        return ArchiveHeader(
             id=secrets.token_hex(8),
             created_at=now,
             written_by=__version__,

@@ -35,7 +35,7 @@ from hetertrain_cloud.backup.archive import (
     JOBS,
     SQLITE_FILE,
     ArchiveReader,
-    Summary,
+    BackupSummary,
 )
 from hetertrain_cloud.backup.old_state import (
     Revocations,
@@ -72,7 +72,7 @@ _AUDIT_KIND = "backup"
 _SQLITE_MAGIC, _USER_VERSION = b"SQLite format 3\0", slice(60, 64)
 
 
-def verify(archive: ArchiveReader, folder: Path | None = None) -> Summary:
+def verify(archive: ArchiveReader, folder: Path | None = None) -> BackupSummary:
     """Check that an archive is whole and that this release can use it; unpack it into ``folder``.
 
     Raises:
@@ -114,7 +114,7 @@ def verify(archive: ArchiveReader, folder: Path | None = None) -> Summary:
 
 def restore(
     settings: CloudSettings, archive: ArchiveReader, now: datetime, revoked: Revocations
-) -> Summary:
+) -> BackupSummary:
     """Restore an archive to where the settings keep state, or finish an interrupted restore of it.
 
     Raises:
@@ -164,7 +164,7 @@ class _Restore:
         self._is_resumed = marked.startswith(f"{archive.header.id}-")
         self._id = marked if self._is_resumed else f"{archive.header.id}-{secrets.token_hex(4)}"
 
-    def run(self) -> Summary:
+    def run(self) -> BackupSummary:
         is_loaded = self._is_loaded()
         if not self._is_resumed:
             self._check_empty()

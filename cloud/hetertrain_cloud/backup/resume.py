@@ -21,8 +21,8 @@ from hetertrain_cloud.control.db.tables import (
     AuditEntry,
     Certificate,
     Job,
+    LoginSession,
     Node,
-    Session,
     ShardList,
     number_after,
 )
@@ -53,7 +53,7 @@ def check_complete(settings: CloudSettings) -> None:
 
 def amend(change: Change) -> None:
     """End all logins, and put the jobs' orders ahead of those that nodes hold."""
-    change.transaction.connection().execute(delete(Session))
+    change.transaction.connection().execute(delete(LoginSession))
     connection, number = change.transaction.connection(), number_after(0, change.now)
     if any(each["name"] == "order_number" for each in inspect(connection).get_columns("job")):
         connection.execute(update(Job).where(Job.order_number < number).values(order_number=number))

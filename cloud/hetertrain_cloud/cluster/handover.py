@@ -35,7 +35,7 @@ from hetertrain_cloud.control.bucket.objects import CONTROL, DamagedObjectError,
 from hetertrain_cloud.control.bucket.placement import HANDOVER, JOURNAL, loss_of, reassign
 from hetertrain_cloud.control.db.shared_tables import (
     HISTORY,
-    Placement,
+    JobPlacement,
     RetiredFolder,
     StoredName,
     StoredObject,
@@ -76,11 +76,11 @@ def settle(objects: Objects, job: str, directory: Path) -> None:
         publisher = publish_folder(lease, objects, directory)
         lease.confirm(is_published=True)
         with objects.database.read() as transaction:
-            if transaction.get_one(Placement, job).move_to is None:
+            if transaction.get_one(JobPlacement, job).move_to is None:
                 return
         publish_journal(publisher, directory)
         with objects.database.begin() as transaction:
-            placement = transaction.get(Placement, job, with_for_update=True)
+            placement = transaction.get(JobPlacement, job, with_for_update=True)
             ours = lease.folder, lease.epoch
             if placement is None or (placement.folder, placement.epoch) != ours:
                 raise LeaseError(f"{job} was moved or deleted while it was handed over")
@@ -140,7 +140,7 @@ def publish_journal(publisher: Publisher, directory: Path) -> None:
         publisher.publish_files(paths, HANDOVER)
 
 
-def arrive(objects: Objects, placement: Placement, directory: Path, initial: str | None) -> None:
+def arrive(objects: Objects, placement: JobPlacement, directory: Path, initial: str | None) -> None:
     """Make a job's folder from the store. ``initial``: the SHA-256 of its initial model.
 
     Raises:
@@ -191,7 +191,7 @@ def fetch_initial(objects: Objects, folder: Path, initial: str) -> None:
 
 
 def _fetch(
-    objects: Objects, placement: Placement, folder: Path, initial: str | None
+    objects: Objects, placement: JobPlacement, folder: Path, initial: str | None
 ) -> dict[str, object]:
     """Fill an empty folder; return what to note in the placement."""
     began_at, named = time.monotonic(), objects.named(placement.job)
@@ -221,7 +221,7 @@ def _download(objects: Objects, named: Mapping[str, StoredObject], folder: Path)
         sync(each)
 
 
-def _rebuild(objects: Objects, placement: Placement, folder: Path) -> None:
+def _rebuild(objects: Objects, placement: JobPlacement, folder: Path) -> None:
     """Give a folder without a journal its history, and order the rollback."""
     database, _ = open_database(folder / FILE, LADDER, PAGE_BYTES, LOG_BYTES)
     with closing(database), database, objects.database.read() as transaction:

@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain_cloud.control.bucket.placement import end_sessions, session_name
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.engines import SILENCE_SECONDS, limit_silence
-from hetertrain_cloud.control.db.shared_tables import Placement
+from hetertrain_cloud.control.db.shared_tables import JobPlacement
 from hetertrain_core.base.errors import TransportError
 from hetertrain_core.storage.files import write_whole
 
@@ -67,7 +67,9 @@ class Lease:
             yield transaction
             transaction.flush()
             # Last, so that the row is locked only for the commit.
-            ours = update(Placement).filter_by(job=self.job, folder=self.folder, epoch=self.epoch)
+            ours = update(JobPlacement).filter_by(
+                job=self.job, folder=self.folder, epoch=self.epoch
+            )
             ours = ours.values({"epoch": self.epoch} | noted)
             if not transaction.connection().execute(ours).rowcount:
                 raise LeaseError(f"epoch {self.epoch} of the lease of {self.job} has ended")
@@ -87,7 +89,7 @@ def take_lease(database: Database, job: str, directory: Path) -> Lease:
     """
     mark = read_mark(directory)
     with database.read() as transaction:
-        placement = transaction.get(Placement, job)
+        placement = transaction.get(JobPlacement, job)
     if placement is None or not placement.has_arrived or placement.claim not in mark:
         raise LeaseError(f"{job} is not placed in {directory}")
     claims, claim = mark[1 : mark.index(placement.claim) + 1], secrets.token_hex(16)
@@ -95,9 +97,11 @@ def take_lease(database: Database, job: str, directory: Path) -> Lease:
     with database.begin() as transaction:
         end_sessions(transaction, placement.folder)
         _limit(transaction, placement.folder)
-        same = update(Placement).filter_by(job=job, claim=placement.claim)
-        taken = same.values(claim=claim, epoch=Placement.epoch + 1, is_published=False, problem="")
-        epoch = transaction.connection().scalar(taken.returning(Placement.epoch))
+        same = update(JobPlacement).filter_by(job=job, claim=placement.claim)
+        taken = same.values(
+            claim=claim, epoch=JobPlacement.epoch + 1, is_published=False, problem=""
+        )
+        epoch = transaction.connection().scalar(taken.returning(JobPlacement.epoch))
     if epoch is None:
         raise LeaseError(f"another process has just taken the lease of {job}")
     return Lease(database, job, placement.folder, epoch)

@@ -32,7 +32,12 @@ from hetertrain_cloud.control.bucket.objects import BucketStore, DamagedObjectEr
 from hetertrain_cloud.control.bucket.placement import SILENT, is_to_run
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError
-from hetertrain_cloud.control.db.shared_tables import Placement, RetiredFolder, Supervisor, upsert
+from hetertrain_cloud.control.db.shared_tables import (
+    JobPlacement,
+    RetiredFolder,
+    SupervisorRow,
+    upsert,
+)
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs import jobs as rules
 from hetertrain_cloud.control.jobs.models import order_rollback
@@ -62,7 +67,7 @@ class _BackgroundTask:
     delay: RetryDelay = field(default_factory=lambda: RetryDelay(seconds_max=RETRY_SECONDS_MAX))
 
 
-class Member:
+class ClusterMember:
     """One supervisor's part in the placement of jobs.
 
     Raises:
@@ -86,7 +91,7 @@ class Member:
         self._background: defaultdict[str, _BackgroundTask] = defaultdict(_BackgroundTask)
         self._initial: dict[str, str] = {}
         """By job whose code has changed, the SHA-256 of the initial model in its folder."""
-        self._placed: dict[str, Placement] = {}
+        self._placed: dict[str, JobPlacement] = {}
         self._erasures: dict[str, list[str]] = {}
         """By job, the forgotten vehicles that its history still has."""
         self._reported_at = self._tidied_at = -inf
@@ -102,7 +107,7 @@ class Member:
             self.serves_files = False
             return []
         with self._database.read() as transaction:
-            self._placed = {each.job: each for each in transaction.scalars(select(Placement))}
+            self._placed = {each.job: each for each in transaction.scalars(select(JobPlacement))}
             live = placing.live_supervisors(transaction, self._objects.now())
             self._erasures = forgetting.due_by_job(transaction)
         self.serves_files = live[:1] == [self._name]
@@ -127,9 +132,13 @@ class Member:
         with self._database.begin() as transaction:
             row = {"name": self._name, "volume": self._volume, "seen_at": now}
             row["free_share"], row["free_bytes"] = disk_free(self._directory)
-            upsert(transaction, Supervisor, [row], replaces=False)
-            is_ours = (Supervisor.volume == self._volume) | (Supervisor.seen_at <= now - SILENT)
-            mine = update(Supervisor).where(Supervisor.name == self._name, is_ours).values(row)
+            upsert(transaction, SupervisorRow, [row], replaces=False)
+            is_ours = (SupervisorRow.volume == self._volume) | (
+                SupervisorRow.seen_at <= now - SILENT
+            )
+            mine = (
+                update(SupervisorRow).where(SupervisorRow.name == self._name, is_ours).values(row)
+            )
             self._has_name = bool(transaction.connection().execute(mine).rowcount)
         self._reported_at = moment
         if not self._has_name:
@@ -148,7 +157,7 @@ class Member:
                 return
             if transaction.get(Job, job, with_for_update=True) is None:
                 return
-            found = transaction.get(Placement, job, with_for_update=True, populate_existing=True)
+            found = transaction.get(JobPlacement, job, with_for_update=True, populate_existing=True)
             if found is None:
                 placing.place(transaction, job, self._name)
             elif not found.has_arrived and found.supervisor not in live:
@@ -157,7 +166,7 @@ class Member:
     def _delete_retired(self) -> None:
         """Delete the folders of deleted jobs, and of moved ones once these have arrived."""
         with self._database.read() as transaction:
-            moving = select(Placement.job).where(~Placement.has_arrived)
+            moving = select(JobPlacement.job).where(~JobPlacement.has_arrived)
             due = RetiredFolder.supervisor == self._name, RetiredFolder.job.not_in(moving)
             retired = transaction.scalars(select(RetiredFolder).where(*due)).all()
         for each in retired:
@@ -175,16 +184,16 @@ class Member:
         rules.clean_up(self._directory)
         forget_half_written(self._directory, now)
         with self._database.begin() as transaction:
-            awaited = select(Placement.move_to).where(Placement.move_to.is_not(None))
-            is_idle = Supervisor.name.not_in(select(Placement.supervisor).union(awaited))
-            is_gone = Supervisor.seen_at < now - FORGOTTEN
-            transaction.execute(delete(Supervisor).where(is_idle, is_gone))
-            is_orphan = RetiredFolder.supervisor.not_in(select(Supervisor.name))
+            awaited = select(JobPlacement.move_to).where(JobPlacement.move_to.is_not(None))
+            is_idle = SupervisorRow.name.not_in(select(JobPlacement.supervisor).union(awaited))
+            is_gone = SupervisorRow.seen_at < now - FORGOTTEN
+            transaction.execute(delete(SupervisorRow).where(is_idle, is_gone))
+            is_orphan = RetiredFolder.supervisor.not_in(select(SupervisorRow.name))
             transaction.execute(delete(RetiredFolder).where(is_orphan))
 
     def may_note(self, transaction: Transaction, job: str) -> bool:
         """Tell whether a job's state is still ours to write: it may have moved since ``look``."""
-        found = transaction.get(Placement, job)
+        found = transaction.get(JobPlacement, job)
         return found is None or found.supervisor == self._name or not found.has_arrived
 
     def hold(self, job: Job, end_aggregator: Callable[[], None]) -> tuple[str, str] | None:
@@ -211,11 +220,11 @@ class Member:
 
     def _next_action(self, name: str) -> Callable[[], None] | None:
         with self._database.read() as transaction:  # Reread: an action may have changed both.
-            job, found = transaction.get(Job, name), transaction.get(Placement, name)
+            job, found = transaction.get(Job, name), transaction.get(JobPlacement, name)
             self._erasures = forgetting.due_by_job(transaction)
         return None if job is None else self._chore_of(job, found)
 
-    def _chore_of(self, job: Job, found: Placement | None) -> Callable[[], None] | None:
+    def _chore_of(self, job: Job, found: JobPlacement | None) -> Callable[[], None] | None:
         if found is None or found.supervisor != self._name:
             return None
         name = job.name
@@ -261,7 +270,7 @@ class Member:
             self._log.error("rollback_failed", job=job, error=failure)
         with self._database.begin() as transaction:
             transaction.get(Job, job, with_for_update=True)
-            if transaction.get_one(Placement, job).claim in read_mark(directory):
+            if transaction.get_one(JobPlacement, job).claim in read_mark(directory):
                 change = Change(transaction, "supervisor", self._objects.now())
                 rules.end_rollback(change, job, version, failure)
 
@@ -275,5 +284,5 @@ class Member:
         else:
             work.failure = ""
         with suppress(SQLAlchemyError), self._database.begin() as transaction:
-            ours = update(Placement).filter_by(job=job, supervisor=self._name)
+            ours = update(JobPlacement).filter_by(job=job, supervisor=self._name)
             transaction.execute(ours.values(problem=work.failure))

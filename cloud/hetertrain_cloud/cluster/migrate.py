@@ -40,7 +40,12 @@ from hetertrain_cloud.control.bucket.opening import begin_sharing
 from hetertrain_cloud.control.bucket.placement import place
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.shared_tables import HISTORY, Placement, SharedStore, StoredObject
+from hetertrain_cloud.control.db.shared_tables import (
+    HISTORY,
+    JobPlacement,
+    SharedStore,
+    StoredObject,
+)
 from hetertrain_cloud.control.db.tables import AuditEntry, AuditHead, Job
 from hetertrain_cloud.control.jobs.jobs import unknown_folders
 from hetertrain_cloud.control.settings import CloudSettings
@@ -201,7 +206,7 @@ class _Migration:
             convert_history(folder, LADDER)
         with target.database.begin() as transaction:
             place(transaction, job, "")  # The first supervisor to start takes it.
-            placement = transaction.get_one(Placement, job)
+            placement = transaction.get_one(JobPlacement, job)
         lease = Lease(target.database, job, placement.folder, placement.epoch)
         publisher = publish_folder(lease, target, folder)
         for name in (PROMOTED, EXPORTS):

@@ -56,7 +56,7 @@ def trim(database: sqlite3.Connection, last: int) -> None:
 
 
 @dataclass(slots=True)
-class Batch:
+class ChangedRows:
     """Changed rows, by table."""
 
     last: int
@@ -74,7 +74,7 @@ class Batch:
             transaction.connection().execute(delete(table).where(table.c.job == job, *same), keys)
 
 
-def read_batch(directory: Path, after: int) -> Batch | None:
+def read_batch(directory: Path, after: int) -> ChangedRows | None:
     """Return the next changes after an id; None: there are none.
 
     Raises:
@@ -86,7 +86,7 @@ def read_batch(directory: Path, after: int) -> Batch | None:
             return None
         query = "SELECT id, name, one, two FROM outbox WHERE id > ? ORDER BY id LIMIT ?"
         entries = database.execute(query, (after, BATCH_ROWS_MAX)).fetchall()
-        batch, seen, num_bytes = Batch(after), set[tuple[object, ...]](), 0
+        batch, seen, num_bytes = ChangedRows(after), set[tuple[object, ...]](), 0
         for batch.last, name, *values in entries:
             if name in HISTORY and (name, *values) not in seen:
                 seen.add((name, *values))
@@ -96,7 +96,7 @@ def read_batch(directory: Path, after: int) -> Batch | None:
     return batch if entries else None
 
 
-def _add(batch: Batch, database: sqlite3.Connection, name: str, key: Row) -> int:
+def _add(batch: ChangedRows, database: sqlite3.Connection, name: str, key: Row) -> int:
     """Add a row as it is now; return about how many bytes it has."""
     table, where = HISTORY[name], " AND ".join(f"{column} = :{column}" for column in key)
     if not _is_sound(table, key):

@@ -28,11 +28,11 @@ _STABLE = "region "
 
 NiceGUI's own IDs are numbers, but it only looks them up, so these texts can stand among them.
 """
-_connections: dict[str, Connection] = {}
-_absent: dict[str, Connection] = {}
+_connections: dict[str, PageConnection] = {}
+_absent: dict[str, PageConnection] = {}
 
 
-class Connection(Element, component="static/connection.js"):
+class PageConnection(Element, component="static/connection.js"):
     """The server's end of one page's connection."""
 
     def __init__(self, warn: Callable[[str], None]) -> None:

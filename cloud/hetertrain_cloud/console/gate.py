@@ -46,7 +46,7 @@ _POLICY = "; ".join(
 )
 
 
-class Gate:
+class ConsoleGate:
     """Lets into the console who has a session, and guards its pages; passes on all else."""
 
     def __init__(

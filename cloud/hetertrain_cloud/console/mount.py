@@ -9,7 +9,7 @@ from starlette.middleware.gzip import DEFAULT_EXCLUDED_CONTENT_TYPES, GZipMiddle
 
 from hetertrain_cloud.console import connection, notices, screens, sso
 from hetertrain_cloud.console.client import ApiClient
-from hetertrain_cloud.console.gate import MOUNT, STATIC, Gate, session_of
+from hetertrain_cloud.console.gate import MOUNT, STATIC, ConsoleGate, session_of
 from hetertrain_cloud.console.view import register
 from hetertrain_cloud.control.access.users import by_session
 
@@ -58,7 +58,7 @@ def mount_console(app: FastAPI) -> None:
         binding_refresh_interval=None,
     )
     app.add_middleware(
-        Gate, has_session=has_session, has_admin=has_admin, has_sso=plane.sso is not None
+        ConsoleGate, has_session=has_session, has_admin=has_admin, has_sso=plane.sso is not None
     )
     app.add_middleware(
         GZipMiddleware, minimum_size=1024, compresslevel=6, exclude_content_types=INCOMPRESSIBLE

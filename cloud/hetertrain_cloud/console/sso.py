@@ -14,7 +14,7 @@ from hetertrain_cloud.console.gate import LOGIN, MOUNT
 from hetertrain_cloud.console.notices import notice
 from hetertrain_cloud.control.access.sso import sign_in
 from hetertrain_cloud.control.access.sso.accounts import CODE_LIFETIME
-from hetertrain_cloud.control.access.sso.sign_in import ATTEMPT_LIFETIME, Attempt
+from hetertrain_cloud.control.access.sso.sign_in import ATTEMPT_LIFETIME, SignInAttempt
 from hetertrain_cloud.control.api.convention import Plane, party_of, set_session_cookie
 from hetertrain_cloud.control.api.limits import caller_network, limited
 from hetertrain_cloud.control.db.problems import ProblemError
@@ -54,7 +54,7 @@ def start(plane: Plane, request: Request) -> Response:
         if challenge is not None and not re.fullmatch("[0-9a-f]{64}", challenge):
             text = "the link is incomplete: copy all of it from the terminal"
             raise ProblemError(422, "request_invalid", text)
-        attempt = Attempt(
+        attempt = SignInAttempt(
             # The provider accepts only registered addresses, so a forged Host leads nowhere.
             redirect_uri=f"https://{request.url.netloc}{CALLBACK}",
             expires_at=plane.now() + ATTEMPT_LIFETIME,
@@ -82,7 +82,7 @@ def come_back(plane: Plane, request: Request) -> Response:
         result = sign_in.finish(
             plane.stores, party_of(plane), attempt, code, names_issuer="iss" in request.query_params
         )
-        if isinstance(result, Attempt):
+        if isinstance(result, SignInAttempt):
             response = _to_provider(plane, result)
         elif attempt.challenge is not None:
             response = _code_page(result)
@@ -100,7 +100,7 @@ def _attempt_cookies(request: Request) -> list[str]:
     return [name for name in request.cookies if re.fullmatch(f"{COOKIE_PREFIX}[0-9a-f]+", name)]
 
 
-def _to_provider(plane: ControlPlane, attempt: Attempt) -> Response:
+def _to_provider(plane: ControlPlane, attempt: SignInAttempt) -> Response:
     response = RedirectResponse(sign_in.authorization_url(party_of(plane), attempt), 303)
     response.set_cookie(
         COOKIE_PREFIX + attempt.state,
@@ -113,8 +113,8 @@ def _to_provider(plane: ControlPlane, attempt: Attempt) -> Response:
     return response
 
 
-def _attempt_of(plane: ControlPlane, request: Request, cookie: str) -> Attempt:
-    attempt = party_of(plane).decrypt(_PURPOSE, Attempt, request.cookies.get(cookie, ""))
+def _attempt_of(plane: ControlPlane, request: Request, cookie: str) -> SignInAttempt:
+    attempt = party_of(plane).decrypt(_PURPOSE, SignInAttempt, request.cookies.get(cookie, ""))
     state = request.query_params.get("state")
     if attempt is None or attempt.state != state or plane.now() >= attempt.expires_at:
         text = "this sign-in has expired, is finished, or began in another browser: start again"

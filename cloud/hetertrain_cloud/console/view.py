@@ -20,10 +20,10 @@ from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.request import Request
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ApiClient, ProblemAnswer
-from hetertrain_cloud.console.connection import KEEP_SECONDS, Connection
+from hetertrain_cloud.console.connection import KEEP_SECONDS, PageConnection
 from hetertrain_cloud.console.gate import LOGIN, MOUNT, quoted_path
 from hetertrain_cloud.console.widgets.elements import Region, button, empty, icon, link, tag
-from hetertrain_cloud.console.widgets.forms import Dialog, Field
+from hetertrain_cloud.console.widgets.forms import Dialog, FormField
 from hetertrain_core.base.url_paths import url_path
 
 LIVE_SECONDS = 2.0
@@ -105,7 +105,7 @@ class View:
 
     async def open(self) -> None:
         """Make the page."""
-        Connection(lambda text: self.say(text, is_bad=True))
+        PageConnection(lambda text: self.say(text, is_bad=True))
         mode = ui.dark_mode(self._is_dark)
         try:
             me = await self.api.send(routes.who_am_i())
@@ -252,7 +252,7 @@ class View:
         dialog = Dialog(self, title)
         with dialog:
             tag("p", text)
-            typed = Field(f"Type {word} to confirm") if word else None
+            typed = FormField(f"Type {word} to confirm") if word else None
 
         async def go_on() -> None:
             if typed is not None and str(typed.value).strip() != word:
@@ -300,7 +300,7 @@ class View:
         with top:
             self._top(mode)
         with client.content:
-            self._address = Address()
+            self._address = PageAddress()
             self._trouble = Region[str](lambda text: text and tag("p", text), "trouble")
             self._trouble.props["role"] = "status"
             # The browser gets the code of dialogs now: without a session it would not get it.
@@ -339,7 +339,7 @@ class View:
         with tag("button", "", "icon-button menu-button", type="button", **menu):
             icon("menu")
         if self.may("nodes:read"):
-            find = Field("Find a node", kind="search", quiet=True, placeholder="Find a node")
+            find = FormField("Find a node", kind="search", quiet=True, placeholder="Find a node")
             find.classes("find").on("enter", lambda event: self.go("/nodes", contains=event.args))
         with tag("div", "", "row row-end"):
             self._state = tag("span", "Live", "live", title="This page keeps itself up to date")
@@ -376,7 +376,7 @@ class View:
         self._trouble.show(f"Not up to date: {words.sentence(problem.detail)} Trying again.")
 
 
-class Address(Element, component="static/address.js"):
+class PageAddress(Element, component="static/address.js"):
     """Keeps the page's address in step with what it shows."""
 
 

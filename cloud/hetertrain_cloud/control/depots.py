@@ -60,7 +60,7 @@ IDLE = ("no_active_nodes", "nodes_elsewhere", "members")
 """What a job may seem to wait for when the cause is a depot."""
 
 
-class Problem(StrEnum):
+class DepotProblem(StrEnum):
     """The keys of ``Shard.problems``. An accepted check-in renews all but ``STORE``."""
 
     CLOCK = "clock"
@@ -81,12 +81,14 @@ def note_check_in(transaction: Transaction, cell: Shard, said: CheckIn, now: dat
     if cell.checked_in_at is None:  # A new depot holds nothing that an earlier order could undo.
         cell.rights_heard = cell.assignments_heard = newest_order(transaction)
     cell.checked_in_at, cell.counted_at, cell.refusal = now, now, ""
-    found = {Problem.CHECK_IN: ""}
+    found = {DepotProblem.CHECK_IN: ""}
     # A captured check-in can be replayed for ten minutes, so an older one changes no problem.
     if said.at >= cell.dated_at:
         cell.dated_at = said.at
-        found[Problem.CLOCK] = clock_problem(said.at if said.clock is None else said.clock, now)
-        found[Problem.DISK] = said.disk_problem
+        found[DepotProblem.CLOCK] = clock_problem(
+            said.at if said.clock is None else said.clock, now
+        )
+        found[DepotProblem.DISK] = said.disk_problem
     cell.problems = _with(cell.problems, found)
 
 
@@ -126,10 +128,14 @@ def news(cell: Shard, record: DepotShown, live: LiveFleet, *, is_mute: bool) -> 
     heard = [seen for seen, is_on in live.presence(shards.gateway_names(cell)) if seen and is_on]
     if all(seen.is_retained for seen in heard):  # The broker may have kept them for days.
         return {}
-    found = {Problem.STORE: next(filter(None, (store_failure(each.state) for each in heard)), "")}
+    found = {
+        DepotProblem.STORE: next(filter(None, (store_failure(each.state) for each in heard)), "")
+    }
     if is_mute:
         why = cell.refusal or "it reaches the broker, but not the API"
-        found[Problem.CHECK_IN] = f"{why}, so it takes no revocations, new jobs or certificates"
+        found[DepotProblem.CHECK_IN] = (
+            f"{why}, so it takes no revocations, new jobs or certificates"
+        )
     changes: dict[str, object] = {"problems": _with(cell.problems, found)}
     is_same = record.backlog_updates in (None, shards.total(cell, "backlog_updates"))
     is_recent = record.contact_at < cell.seen_at + CONTACT_PRECISION
@@ -141,7 +147,7 @@ def news(cell: Shard, record: DepotShown, live: LiveFleet, *, is_mute: bool) -> 
     return changes | {"seen_at": record.contact_at}
 
 
-def _with(problems: Mapping[str, str], found: Mapping[Problem, str]) -> dict[str, str]:
+def _with(problems: Mapping[str, str], found: Mapping[DepotProblem, str]) -> dict[str, str]:
     both = {**problems, **{key.value: printable(text) for key, text in found.items()}}
     return {key: text for key, text in both.items() if text}
 
@@ -179,7 +185,11 @@ def _record(
         f.job for f in figures if f.is_up
     }
     backlog = sum(each.backlog_updates for each in figures)
-    kinds = (key for key in Problem if key != Problem.STORE or Problem.DISK not in cell.problems)
+    kinds = (
+        key
+        for key in DepotProblem
+        if key != DepotProblem.STORE or DepotProblem.DISK not in cell.problems
+    )
     return DepotShown(
         name=cell.name,
         is_connected=is_connected,

@@ -43,16 +43,16 @@ from hetertrain_cloud.control.db.tables import (
 from hetertrain_cloud.control.jobs.jobs import running_first
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.nodes.live import LiveFleet
-from hetertrain_cloud.decisions.usual_route import Gateways
+from hetertrain_cloud.decisions.usual_route import KnownGateways
 from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_cloud.schemas.fleet import SILENCE, CellShown
 from hetertrain_core.base.text import many
 from hetertrain_core.identity.check_in import (
     GATEWAYS_MAX,
     SIGNED_PREFIX,
+    CellJob,
     CheckIn,
     GatewayFigures,
-    ShardJob,
 )
 from hetertrain_core.identity.security import read_request
 from hetertrain_core.protocol import topics
@@ -178,7 +178,7 @@ def broker_certificate(
 
 def assign_jobs(
     change: Change, authority: Authority, cell: Shard, node: Node
-) -> tuple[list[ShardJob], list[Node]]:
+) -> tuple[list[CellJob], list[Node]]:
     """Give a cell a gateway for each job that runs or that it asks for, and retire those of deleted
     jobs. Return all jobs, and the nodes whose rights have changed.
 
@@ -191,7 +191,7 @@ def assign_jobs(
     asked = {each["job"] for each in cell.gateways}
     if cell.is_depot:
         enrolment.certify_again(change, authority, node)
-    found = [ShardJob(name=topics.NO_JOB, is_running=True, certificate=node.certificate)]
+    found = [CellJob(name=topics.NO_JOB, is_running=True, certificate=node.certificate)]
     for place, job in enumerate(jobs):
         runs, certificate = job.wanted == "running" and job.state != "completed", None
         is_foreseen = (runs or cell.is_depot) and place < GATEWAYS_MAX
@@ -201,7 +201,7 @@ def assign_jobs(
                 enrolment.certify_again(change, authority, gateway)
             certificate = None if gateway is None else gateway.certificate
             changed += [gateway] if gateway is not None and is_changed else []
-        found.append(ShardJob(name=job.name, is_running=runs, certificate=certificate))
+        found.append(CellJob(name=job.name, is_running=runs, certificate=certificate))
     return found, changed
 
 
@@ -349,10 +349,10 @@ def stored_list(transaction: Transaction) -> CellList | None:
     return CellList(number=row.number, cells=cells, spread_seconds=row.spread_seconds)
 
 
-def known_gateways(transaction: Transaction, expelled: Collection[str]) -> Gateways:
+def known_gateways(transaction: Transaction, expelled: Collection[str]) -> KnownGateways:
     """Return what decides vehicles' usual routes, given the names of the ``expelled`` gateways."""
     found = transaction.scalars(select(Shard))
-    return Gateways(
+    return KnownGateways(
         listed=stored_list(transaction) or CellList(number=0),
         shards={gateway: cell.name for cell in found for gateway in gateway_names(cell)},
         expelled=frozenset(expelled),

@@ -15,7 +15,7 @@ from zlib import crc32
 from hetertrain_cloud.decisions.report_panel import Panel
 from hetertrain_core.learning.batch_norm.evidence import (
     NODES_MIN,
-    Sample,
+    LayerSample,
     fleet_statistics,
     misfit,
     unlike_ratio,
@@ -23,7 +23,7 @@ from hetertrain_core.learning.batch_norm.evidence import (
 from hetertrain_core.learning.batch_norm.layers import FIXED, Decision, Layer, is_fixed
 from hetertrain_core.learning.batch_norm.reports import (
     WHILE_FIXED,
-    Batches,
+    LayerInputs,
     Report,
     decode_report,
     mean_ratio,
@@ -47,7 +47,7 @@ _OLDER = (
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class BatchNormStatus:
     """Whether a job's statistics are fixed, and why."""
 
     fixed_at: int | None = None
@@ -62,7 +62,7 @@ class Status:
 
 
 @dataclass(frozen=True, slots=True)
-class Fit:
+class StatisticsFit:
     """What the nodes' batches have shown about a job's fixed statistics."""
 
     checksum: int
@@ -75,22 +75,22 @@ class Fit:
 
 
 @dataclass(slots=True)
-class Watch:
+class BatchNormWatch:
     """The newest reports of one run's nodes."""
 
     layers: tuple[Layer, ...] = ()
     rules: BatchNorm = RECIPE.batch_norm
     mode: Mode = "off"
-    status: Status = field(default_factory=Status)
-    fit: Fit | None = None
+    status: BatchNormStatus = field(default_factory=BatchNormStatus)
+    fit: StatisticsFit | None = None
     """None: the statistics are not fixed, or too few nodes have checked them."""
     fleet_size: int = 0
     """How many nodes the job expects, including parked ones. Its driver keeps this up to date."""
     has_unlike_classes: bool = False
     """Whether nodes take turns, and have main classes of their own. A batch's mean then subtracts
     that class from its examples. The aggregator keeps this up to date."""
-    _panel: Panel[Batches] = field(init=False)
-    _reports: list[tuple[str, dict[str, Sample]]] = field(default_factory=list)
+    _panel: Panel[LayerInputs] = field(init=False)
+    _reports: list[tuple[str, dict[str, LayerSample]]] = field(default_factory=list)
     """Each has a node, and its samples by layer."""
     _obeys: dict[str, tuple[int, bool]] = field(default_factory=dict)
     """The nodes that were heard last: at which version, and whether they obey fixed statistics."""
@@ -107,15 +107,21 @@ class Watch:
         self._panel = Panel(self.rules)
 
     def begin(
-        self, mode: Mode, model: Checkpoint, before: Status | None = None, fit: Fit | None = None
+        self,
+        mode: Mode,
+        model: Checkpoint,
+        before: BatchNormStatus | None = None,
+        fit: StatisticsFit | None = None,
     ) -> None:
         """Follow a job's option from this ``model`` on; ``before`` and ``fit`` were last noted."""
         self.mode, self.fit = mode, None
         if not is_fixed(model.integers):
-            self.status = Status(None, _OFF) if mode == "off" else Status()
+            self.status = BatchNormStatus(None, _OFF) if mode == "off" else BatchNormStatus()
             return
         # With the mode off, they stay fixed until the next version, and the status must say so.
-        inherited = Status(model.version, "the job started from a model with fixed statistics")
+        inherited = BatchNormStatus(
+            model.version, "the job started from a model with fixed statistics"
+        )
         self.status = inherited if before is None or before.fixed_at is None else before
         if fit is not None and fit.checksum == self._checksum(model):
             self.fit = fit
@@ -146,7 +152,7 @@ class Watch:
 
     def _samples(
         self, node: str, report: Report, lag: int, newest: Checkpoint
-    ) -> dict[str, Sample]:
+    ) -> dict[str, LayerSample]:
         """Return a report's samples by layer."""
         rules, found, offset = self.rules, {}, 0.0
         for layer in (each for each in self.layers if each.name in report):
@@ -157,7 +163,7 @@ class Watch:
             found[layer.name] = batches or running
         youth = max(rules.young_versions, LAG_FACTOR * lag) / max(1, self._num_versions - lag)
         threshold = inf if offset < rules.usual_ratio else rules.unlike_ratio * max(1, youth)
-        return {name: Sample(node, each, threshold) for name, each in found.items()}
+        return {name: LayerSample(node, each, threshold) for name, each in found.items()}
 
     def decide(
         self, newest: Checkpoint, left_out: Collection[str] = (), *, is_apart: bool = False
@@ -177,15 +183,15 @@ class Watch:
             is_known = self._num_versions >= rules.young_versions
             if is_known and older > max(1, rules.older_share_max * len(obeys)):
                 self._was_unfixed = True
-                return self._change({}, Status(None, _OLDER.format(older, len(obeys))))
+                return self._change({}, BatchNormStatus(None, _OLDER.format(older, len(obeys))))
             if self.mode == "off":
-                return self._change({}, Status(None, _OFF))
+                return self._change({}, BatchNormStatus(None, _OFF))
             self._check(newest, fleet_size)
             return None
         if self.mode == "off" or not obeys:
             return None
         if older > min(rules.older_share * len(obeys), 1 if self._was_unfixed else inf):
-            self.status = Status(None, _OLDER.format(older, len(obeys)))
+            self.status = BatchNormStatus(None, _OLDER.format(older, len(obeys)))
             return None
         may_defer = is_apart and self._num_deferrals < DEFERRALS_MAX
         return self._fix(newest.version + 1, fleet_size, left_out, may_defer=may_defer)
@@ -197,29 +203,33 @@ class Watch:
         panel, has_news, self._has_news = self._panel, self._has_news, False
         quorum = panel.early_quorum(fleet_size)
         if self._num_reports < self.rules.reports_min:
-            self.status = Status()
+            self.status = BatchNormStatus()
         elif not panel.is_ready(quorum):
             counts = f"{panel.num_nodes} of the {quorum} vehicles"
-            self.status = Status(None, f"only {counts} that are needed have measured their batches")
+            self.status = BatchNormStatus(
+                None, f"only {counts} that are needed have measured their batches"
+            )
         elif reason := self._deferred or (has_news and self._reason(left_out)):
             if may_defer and panel.awaits_backlogs:
                 self._deferred, self._num_deferrals = reason, self._num_deferrals + 1
-                self.status = Status(None, "most vehicles' reports are older than a gateway's")
+                self.status = BatchNormStatus(
+                    None, "most vehicles' reports are older than a gateway's"
+                )
                 return None
             found = {
                 layer.name: [each.tolist() for each in fleet_statistics(nodes, self.rules)]
                 for layer in self.layers
                 if (nodes := panel.values_of(layer.name))
             }
-            return self._change(found, Status(version, reason)) if found else None
+            return self._change(found, BatchNormStatus(version, reason)) if found else None
         elif panel.num_nodes < NODES_MIN:
             too_few = 'a comparison needs three vehicles; fix_batch_norm = "on" does without one'
-            self.status = Status(None, too_few)
+            self.status = BatchNormStatus(None, too_few)
         else:
-            self.status = Status(None, "vehicles have not been found to differ")
+            self.status = BatchNormStatus(None, "vehicles have not been found to differ")
         return None
 
-    def _change(self, decision: Decision, status: Status) -> Decision:
+    def _change(self, decision: Decision, status: BatchNormStatus) -> Decision:
         """Return a ``decision``, and forget all that was measured with the statistics before it."""
         self.status, self.fit, self._panel = status, None, Panel(self.rules)
         self._reports, self._num_reports = [], 0
@@ -261,18 +271,20 @@ class Watch:
             doubts, held = panel.values_of(layer.name), _held(layer, model)
             nodes = doubts + [held] * (panel.num_nodes - len(doubts))
             if doubts and (text := misfit(nodes, held, self.rules)):
-                self.fit = Fit(self._checksum(model), f"in layer {layer.name!r}, {text}")
+                self.fit = StatisticsFit(self._checksum(model), f"in layer {layer.name!r}, {text}")
                 return
         confirms = panel.num_nodes >= quorum
-        self.fit = Fit(self._checksum(model), num_nodes=panel.num_nodes if confirms else 0)
+        self.fit = StatisticsFit(
+            self._checksum(model), num_nodes=panel.num_nodes if confirms else 0
+        )
 
     def _checksum(self, model: Checkpoint) -> int:
         fixed = (each for each in self.layers if model.integers[each.counter] == FIXED)
         return crc32(b"".join(model.vector[each.variance].tobytes() for each in fixed))
 
 
-def _held(layer: Layer, model: Checkpoint) -> Batches:
+def _held(layer: Layer, model: Checkpoint) -> LayerInputs:
     """Return the statistics that a ``model`` has for a layer."""
-    return Batches(
+    return LayerInputs(
         model.vector[layer.mean].astype(float), model.vector[layer.variance].astype(float)
     )

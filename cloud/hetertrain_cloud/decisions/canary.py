@@ -17,13 +17,13 @@ from hetertrain_cloud.decisions.default_rule import for_pairs
 from hetertrain_cloud.decisions.fleet_comparison import (
     FEW_SHARE,
     PAIRED_VEHICLES_MIN,
-    Difference,
+    FleetDifference,
     best_evidence,
     difference_of,
 )
 from hetertrain_core.protocol.rules.comparison import holds
 from hetertrain_core.releases.canary.shadow import Paired, contrast_of
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.release import Judgement, WatchRule
 
 OUTVOTING_VEHICLES = 3
@@ -41,7 +41,7 @@ retrained model suits some vehicles less, and a few can be just beyond the limit
 WEATHER = "different drives are compared, so a change of weather can mislead"
 
 
-def comparisons(rule: WatchRule, records: Mapping[str, Record]) -> dict[str, Paired]:
+def comparisons(rule: WatchRule, records: Mapping[str, ReleaseRecord]) -> dict[str, Paired]:
     """Return the comparisons of the vehicles that have run a release, by vehicle."""
     tried = ((node, each.comparison(rule)) for node, each in records.items() if each.has_tried)
     return {node: each for node, each in tried if each is not None}
@@ -49,7 +49,7 @@ def comparisons(rule: WatchRule, records: Mapping[str, Record]) -> dict[str, Pai
 
 def judge_stage(
     rule: WatchRule,
-    records: Mapping[str, Record],
+    records: Mapping[str, ReleaseRecord],
     *,
     num_able: int,
     num_fleet: int,
@@ -96,7 +96,7 @@ class _Evidence:
     """A stage's comparison, measured against its rule."""
 
     def __init__(
-        self, rule: WatchRule, records: Mapping[str, Record], num_able: int, num_fleet: int
+        self, rule: WatchRule, records: Mapping[str, ReleaseRecord], num_able: int, num_fleet: int
     ) -> None:
         self._rule, self._records, self._num_able = rule, records, num_able
         results = comparisons(rule, records)
@@ -160,7 +160,7 @@ class _Evidence:
         return self._rule.limit is None and self._meets(allowance - granted)
 
 
-def _describe(rule: WatchRule, found: Difference) -> str:
+def _describe(rule: WatchRule, found: FleetDifference) -> str:
     vehicles = f"{found.vehicles:,} vehicle{'s' * (found.vehicles != 1)}"
     if rule.limit is not None:
         asked = f"the rule requires {rule.sign} {rule.limit_for(0):.4g}"

@@ -77,7 +77,7 @@ class Point:
 
 
 @dataclass(frozen=True, slots=True)
-class Score:
+class FleetScore:
     """One model's headline metric over a fleet, in a form that no single node decides."""
 
     value: float
@@ -92,7 +92,7 @@ class Score:
     interval: tuple[float, float] | None = None
     """Of a sample: the 95 % confidence interval of the whole fleet's median."""
 
-    def of_sample(self, values: Iterable[float | None]) -> Score:
+    def of_sample(self, values: Iterable[float | None]) -> FleetScore:
         """Add the interval, from the order statistics of the sampled nodes' values."""
         found = sorted(value for value in values if value is not None)
         if len(found) < SPAN_NODES_MIN:
@@ -101,7 +101,7 @@ class Score:
         return replace(self, interval=(found[rank], found[-1 - rank]))
 
     @classmethod
-    def of(cls, figure: Figure | None, values: Iterable[float | None] = ()) -> Score | None:
+    def of(cls, figure: Figure | None, values: Iterable[float | None] = ()) -> FleetScore | None:
         """Describe a figure, given its nodes' values if they are known; None: there is none."""
         if figure is None:
             return None
@@ -111,7 +111,7 @@ class Score:
         return score
 
     @classmethod
-    def from_figure(cls, figure: Figure) -> Score:
+    def from_figure(cls, figure: Figure) -> FleetScore:
         """Describe a figure, by its median where one node could move it without bound."""
         is_unbounded = figure.pooled in ("", "rmse", "r2")
         median = figure.usual if is_unbounded and figure.nodes >= DOMINANCE_NODES_MIN else None
@@ -120,7 +120,7 @@ class Score:
         return cls(value, figure.least, figure.most, figure.nodes, median is not None)
 
 
-def has_drifted(headline: Headline, first: Score | None, now: Score | None) -> bool:
+def has_drifted(headline: Headline, first: FleetScore | None, now: FleetScore | None) -> bool:
     """Tell whether one model is clearly worse ``now`` than at ``first``, so the data has changed.
 
     An error must have grown by 40 %, and a score must have lost a tenth. The same must hold for the

@@ -43,7 +43,7 @@ CONTRAST_MAX, RATIO_MAX = 2.0, 1000.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Difference:
+class FleetDifference:
     """How a new model compares with the old one in some vehicles."""
 
     vehicles: int = 0
@@ -137,7 +137,7 @@ def best_evidence[K](results: Mapping[K, Paired]) -> dict[K, Paired]:
     return found
 
 
-def difference_of(results: Collection[Paired], num_vehicles: int = 0) -> Difference:
+def difference_of(results: Collection[Paired], num_vehicles: int = 0) -> FleetDifference:
     """Combine vehicles' comparisons.
 
     Args:
@@ -146,7 +146,7 @@ def difference_of(results: Collection[Paired], num_vehicles: int = 0) -> Differe
     """
     sound = {index: each for index, each in enumerate(results) if not each.has_failed}
     sides = [each.side for each in sound.values() if each.reference is Reference.SAME_INPUTS]
-    found = Difference(
+    found = FleetDifference(
         vehicles=len(sound),
         failing=len(results) - len(sound),
         unpaired=sum(each.is_unpaired for each in sound.values()),
@@ -164,7 +164,9 @@ def difference_of(results: Collection[Paired], num_vehicles: int = 0) -> Differe
     return _of_means(found, sound, unseen)
 
 
-def _of_means(found: Difference, results: Mapping[int, Paired], unseen: float) -> Difference:
+def _of_means(
+    found: FleetDifference, results: Mapping[int, Paired], unseen: float
+) -> FleetDifference:
     # Where neither model has made an error, their ratio is unknown.
     known = {index: each for index, each in results.items() if each.value or each.active} or results
     contrasts = np.array([each.contrast for each in known.values()])
@@ -196,7 +198,7 @@ def _outliers(contrasts: Floats, noise: float) -> list[int]:
     return [int(index) for index in farthest if distances[index] > reach]
 
 
-def _of_counts(found: Difference, results: Sequence[Paired], unseen: float) -> Difference:
+def _of_counts(found: FleetDifference, results: Sequence[Paired], unseen: float) -> FleetDifference:
     """Compare pooled scores. Each vehicle's part in their contrast follows by the delta method."""
     counts = np.array([each.counts for each in results])  # By vehicle, model, and hits or mistakes.
     has_limit = 2 * sum(each.reference is Reference.LIMIT for each in results) > len(results)
@@ -224,7 +226,9 @@ def _of_counts(found: Difference, results: Sequence[Paired], unseen: float) -> D
     return replace(found, contrast=contrast, overall=contrast)
 
 
-def _estimate(found: Difference, contrasts: Floats, noise: float, unseen: float) -> Difference:
+def _estimate(
+    found: FleetDifference, contrasts: Floats, noise: float, unseen: float
+) -> FleetDifference:
     """Add the mean contrast and its interval.
 
     Args:

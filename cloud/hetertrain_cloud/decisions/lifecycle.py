@@ -34,7 +34,7 @@ class Phase(StrEnum):
     FAILED = "failed"
 
 
-class Cause(Enum):
+class PhaseCause(Enum):
     """Why a release changes its phase."""
 
     EXPORTED = auto()
@@ -61,21 +61,26 @@ UNDER_WAY = (
 ENDED = (Phase.TAKEN_BACK, Phase.FAILED)
 """No transition leaves these phases."""
 
-_APPROVAL = {Cause.APPROVAL_REQUESTED: Phase.WAITING_FOR_APPROVAL}
-_BEGINNINGS = {Cause.SHADOW_BEGUN: Phase.SHADOW, Cause.ROLLOUT_BEGUN: Phase.ROLLING_OUT}
-_TAKE_BACK = {Cause.TAKEN_BACK: Phase.TAKEN_BACK}
-TRANSITIONS: Mapping[Phase, Mapping[Cause, Phase]] = {
+_APPROVAL = {PhaseCause.APPROVAL_REQUESTED: Phase.WAITING_FOR_APPROVAL}
+_BEGINNINGS = {PhaseCause.SHADOW_BEGUN: Phase.SHADOW, PhaseCause.ROLLOUT_BEGUN: Phase.ROLLING_OUT}
+_TAKE_BACK = {PhaseCause.TAKEN_BACK: Phase.TAKEN_BACK}
+TRANSITIONS: Mapping[Phase, Mapping[PhaseCause, Phase]] = {
     Phase.EXPORTING: {
-        Cause.EXPORTED: Phase.UNSIGNED,
-        Cause.EXPORT_FAILED: Phase.FAILED,
+        PhaseCause.EXPORTED: Phase.UNSIGNED,
+        PhaseCause.EXPORT_FAILED: Phase.FAILED,
         **_TAKE_BACK,
     },
-    Phase.UNSIGNED: {Cause.FILE_REFUSED: Phase.FAILED, **_APPROVAL, **_BEGINNINGS, **_TAKE_BACK},
+    Phase.UNSIGNED: {
+        PhaseCause.FILE_REFUSED: Phase.FAILED,
+        **_APPROVAL,
+        **_BEGINNINGS,
+        **_TAKE_BACK,
+    },
     Phase.WAITING_FOR_APPROVAL: {**_BEGINNINGS, **_TAKE_BACK},
-    Phase.SHADOW: {**_APPROVAL, Cause.ROLLOUT_BEGUN: Phase.ROLLING_OUT, **_TAKE_BACK},
+    Phase.SHADOW: {**_APPROVAL, PhaseCause.ROLLOUT_BEGUN: Phase.ROLLING_OUT, **_TAKE_BACK},
     Phase.ROLLING_OUT: {
-        Cause.STAGE_ENDED: Phase.ROLLING_OUT,
-        Cause.LAST_STAGE_ENDED: Phase.COMPLETE,
+        PhaseCause.STAGE_ENDED: Phase.ROLLING_OUT,
+        PhaseCause.LAST_STAGE_ENDED: Phase.COMPLETE,
         **_TAKE_BACK,
     },
     Phase.COMPLETE: _TAKE_BACK,
@@ -84,7 +89,7 @@ TRANSITIONS: Mapping[Phase, Mapping[Cause, Phase]] = {
 }
 
 
-def after(phase: Phase, cause: Cause) -> Phase:
+def after(phase: Phase, cause: PhaseCause) -> Phase:
     """Return the phase that follows. An unlisted transition is a programming error."""
     following = TRANSITIONS[phase].get(cause)
     assert following is not None, f"{cause.name} is illegal in the phase {phase}"

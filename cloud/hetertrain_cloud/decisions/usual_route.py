@@ -28,7 +28,7 @@ ROUTE_SECONDS = RECIPE.schedule.fleet_seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Gateways:
+class KnownGateways:
     """What the control plane knows of the fleet's gateways. By default, all are ordinary ones."""
 
     listed: CellList = field(default_factory=lambda: CellList(number=0))

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from hetertrain_cloud.decisions.divergence import SPAN_NODES_MIN, Score, has_drifted
+from hetertrain_cloud.decisions.divergence import SPAN_NODES_MIN, FleetScore, has_drifted
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.records.comparison_record import (
     COMPARISON_NOTE,
     Compared,
-    Comparison,
+    ModelComparison,
     parse_comparison,
     write_comparison,
 )
@@ -26,7 +26,7 @@ are the candidate and the best version."""
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class ModelResults:
     """One model's results on the data of a comparison."""
 
     version: int
@@ -35,10 +35,10 @@ class Measured:
     summary: Summary
     request: int = 0
 
-    def score(self, headline: Headline) -> Score | None:
+    def score(self, headline: Headline) -> FleetScore | None:
         """Return the model's headline score, or None if no node has a finite value."""
         values = [each.value(headline.name) for each in self.results.values()]
-        score = Score.of(self.summary.figures.get(headline.name), values)
+        score = FleetScore.of(self.summary.figures.get(headline.name), values)
         return score.of_sample(values) if score and self.summary.sample else score
 
 
@@ -102,15 +102,15 @@ class Comparisons:
                     limit = SPAN_NODES_MIN + len(record.left_out)
                     found = self._history.results(version, limit=limit)
                 results = {each.node: each for each in found if each.node not in record.left_out}
-                model = Measured(version, record.digest, results, record.summary)
+                model = ModelResults(version, record.digest, results, record.summary)
                 self.remember(model, headline)
 
-    def remember(self, model: Measured, headline: Headline) -> None:
+    def remember(self, model: ModelResults, headline: Headline) -> None:
         """Remember the score of a model's first evaluation, by which drift is recognised."""
         self._first[model.version] = model.score(headline)
 
     def note(
-        self, headline: Headline, best: int, models: list[Measured], at: float, newest: int
+        self, headline: Headline, best: int, models: list[ModelResults], at: float, newest: int
     ) -> None:
         """Store a comparison.
 
@@ -144,6 +144,8 @@ class Comparisons:
             )
         self._first = {v: each for v, each in self._first.items() if v in self.kept}
         self._first |= {each.version: each.first for each in compared}
-        self.newest = Comparison(at=at, best=best, models=tuple(compared), drifted_at=drifted_at)
+        self.newest = ModelComparison(
+            at=at, best=best, models=tuple(compared), drifted_at=drifted_at
+        )
         if self.newest != before:
             self._store.note(COMPARISON_NOTE, write_comparison(self.newest))

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 
 from hetertrain_cloud.evaluation.rounds import Rounds
 from hetertrain_cloud.evaluation.watch import IN_A_ROW
-from hetertrain_cloud.store.suspects import Rollback, Suspect
+from hetertrain_cloud.store.suspects import OwnRollback, Suspect
 from hetertrain_core.evaluation.evaluation import Headline, Result
 from hetertrain_core.evaluation.outliers import error_ratio, has_learnt
 
@@ -53,7 +53,7 @@ class Harm:
     rounds: Rounds
     headline: Headline
     suspects: Mapping[str, Suspect]
-    earlier: Sequence[Rollback]
+    earlier: Sequence[OwnRollback]
     """The job's automatic rollbacks. Each node causes at most one, so there can be no loop."""
     first_version: int
     """The first version since the last rollback of any kind, or since the last change of the code
@@ -107,7 +107,7 @@ class Harm:
         afresh = replace(suspect, span_start=None, num_spans=0, is_stalled=False)
         return replace(afresh, is_suspended=False, trial="passed")
 
-    def due_rollback(self) -> Rollback | None:
+    def due_rollback(self) -> OwnRollback | None:
         """Return the rollback that the present round calls for, if any.
 
         Harm counts in the round of a suspension, and in the next, which has the last updates.
@@ -125,7 +125,7 @@ class Harm:
         ratio, to = self._worst(newest, nodes)
         if ratio < HARM_FACTOR:
             return None
-        return Rollback(nodes=tuple(sorted(nodes)), harmed=newest, to=to)
+        return OwnRollback(nodes=tuple(sorted(nodes)), harmed=newest, to=to)
 
     def _is_steady(self, newest: int, older: int | None, least: float = 1 / CHANGE_FACTOR) -> bool:
         """Tell whether the others' error is about that of an older version that had learnt."""

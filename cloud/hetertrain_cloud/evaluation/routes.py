@@ -11,7 +11,7 @@ import hashlib
 from collections import Counter
 from dataclasses import dataclass, field
 
-from hetertrain_cloud.decisions.usual_route import DIRECT, Gateways
+from hetertrain_cloud.decisions.usual_route import DIRECT, KnownGateways
 from hetertrain_core.protocol.messages import CELL_NODES_MAX
 
 
@@ -31,11 +31,11 @@ class Routes:
     _usual: dict[str, tuple[str, float]] = field(default_factory=dict)
     """By node, the route and when it last brought a result."""
     _sizes: Counter[str] = field(default_factory=Counter)
-    _gateways: Gateways = field(default_factory=Gateways)
+    _gateways: KnownGateways = field(default_factory=KnownGateways)
     _names: dict[str, str] = field(default_factory=lambda: {DIRECT: DIRECT})
     """By route, the senders that ``_gateways`` can tell from an ordinary gateway."""
 
-    def follow(self, gateways: Gateways) -> None:
+    def follow(self, gateways: KnownGateways) -> None:
         """Take what the control plane knows, and free the nodes of the expelled gateways."""
         known = (*gateways.shards, *gateways.expelled)
         self._gateways, self._names = gateways, {DIRECT: DIRECT} | {_digest(n): n for n in known}

@@ -16,11 +16,11 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
 from math import inf
 
-from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, ROSTER_SECONDS, Entry
+from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, ROSTER_SECONDS, RoundEntry
 from hetertrain_cloud.evaluation.routes import Routes
 from hetertrain_cloud.store.suspects import Suspect
 from hetertrain_core.evaluation.evaluation import Headline, Result
-from hetertrain_core.evaluation.outliers import Evidence, compare
+from hetertrain_core.evaluation.outliers import OutlierEvidence, compare
 
 IN_A_ROW = 2
 SPAN_UPDATES, LEARNT_SHARE = 3, 0.05
@@ -32,7 +32,7 @@ VERSIONS_KEPT = 8
 
 
 @dataclass(slots=True)
-class Watch:
+class OutlierWatch:
     """Tracks the outliers among one job's nodes. Only ``suspects`` must survive a restart."""
 
     suspects: dict[str, Suspect] = field(default_factory=dict)
@@ -80,7 +80,7 @@ class Watch:
 
     def judge(
         self,
-        entries: Iterable[Entry],
+        entries: Iterable[RoundEntry],
         headline: Headline,
         now: float,
         trusted: Collection[str],
@@ -128,7 +128,9 @@ class Watch:
             if node not in trusted and (each.is_suspended or now - each.at <= self.memory_seconds)
         }
 
-    def _on_evidence(self, node: str, evidence: Evidence, now: float, *, is_usual: bool) -> None:
+    def _on_evidence(
+        self, node: str, evidence: OutlierEvidence, now: float, *, is_usual: bool
+    ) -> None:
         known, newest = self.suspects.get(node), self._newest[node]
         if evidence.differs:
             if known is None and len(self.suspects) >= SUSPECTS_MAX:
@@ -159,7 +161,7 @@ class Watch:
             if known.num_good + 1 >= IN_A_ROW:
                 del self.suspects[node]
 
-    def _follow_learning(self, node: str, known: Suspect, evidence: Evidence) -> Suspect:
+    def _follow_learning(self, node: str, known: Suspect, evidence: OutlierEvidence) -> Suspect:
         """Begin the suspect's first span, or end its present one if that is long enough."""
         if known.span_start is not None:
             version, error = known.span_start
@@ -171,7 +173,7 @@ class Watch:
         return replace(known, span_start=(evidence.version, evidence.error))
 
 
-def _clears(evidence: Evidence, against: Evidence) -> bool:
+def _clears(evidence: OutlierEvidence, against: OutlierEvidence) -> bool:
     """Tell whether a normal result counts towards clearing a suspected node.
 
     If the evidence ``against`` the node has an agreement, a result without one does not refute it.

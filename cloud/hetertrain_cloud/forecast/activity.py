@@ -13,8 +13,8 @@ from math import inf
 
 from hetertrain_cloud.evaluation.rounds import spacing_seconds
 from hetertrain_cloud.evaluation.sampling import round_share
-from hetertrain_cloud.forecast.presence import Presence
-from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, Schedule
+from hetertrain_cloud.forecast.presence import FleetPresence
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, UsageSchedule
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_core.aggregation.pacing.budget import EVALUATION_SHARE
 from hetertrain_core.aggregation.pacing.period import UPDATES_PER_SECOND
@@ -33,7 +33,7 @@ class Workload:
     vehicles: int
     size: int
     """The number of values that the fleet shares."""
-    schedule: Schedule = field(default_factory=Schedule)
+    schedule: UsageSchedule = field(default_factory=UsageSchedule)
     options: JobOptions = field(default_factory=JobOptions)
     step_seconds: float = 1.0
     """Of the median vehicle."""
@@ -64,7 +64,7 @@ class Learner:
     """How long a task keeps improving, after its start and after each time that it resumes."""
 
     windows: float
-    """It trains until this ``Progress.age``."""
+    """It trains until this ``JobProgress.age``."""
     first_windows: float
     """In turns, it reaches its first plateau only at this age."""
     steps_per_example: float
@@ -104,7 +104,9 @@ class Day:
 class Projection:
     """The course of one job. Its vehicles are alike, so they all vote as the mean one does."""
 
-    def __init__(self, work: Workload, learner: Learner, prices: Prices, fleet: Presence) -> None:
+    def __init__(
+        self, work: Workload, learner: Learner, prices: Prices, fleet: FleetPresence
+    ) -> None:
         self._work, self._learner, self._prices, self._fleet = work, learner, prices, fleet
         self._steps, self._steps_max = work.options.turn_steps(), work.options.turn_steps_max()
         lacks_steps = algorithm.lacks_steps(work.vehicles, False, RULES)

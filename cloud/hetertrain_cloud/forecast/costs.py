@@ -19,7 +19,7 @@ from hetertrain_cloud.forecast.activity import (
     Projection,
     Workload,
 )
-from hetertrain_cloud.forecast.presence import Presence
+from hetertrain_cloud.forecast.presence import FleetPresence
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 from hetertrain_core.aggregation.pacing.budget import CANDIDATES
 from hetertrain_core.aggregation.pacing.turns import QUIET_SECONDS
@@ -167,7 +167,7 @@ def estimate(workload: Workload, seed: int = 1) -> Costs:
     """
     runs = []
     for number, (learner, factor) in enumerate(CASES):
-        fleet = Presence(workload.schedule, workload.vehicles, seed + number)
+        fleet = FleetPresence(workload.schedule, workload.vehicles, seed + number)
         job = Projection(workload, learner, _prices(workload, factor), fleet)
         runs.append(([day for month in range(MONTHS) for day in job.month(month)], factor))
     first, later = slice(MONTH_DAYS), slice(MONTH_DAYS, None)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, Schedule, plan_trips
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, UsageSchedule, plan_trips
 from hetertrain_core.learning import algorithm
 
 VEHICLES_MAX, TRIPS_MAX = 64, 4000
@@ -24,10 +24,10 @@ class Spell(NamedTuple):
     is_majority: bool
 
 
-class Presence:
+class FleetPresence:
     """Up to a month of a fleet's ``days``. The other attributes describe a mean vehicle's day."""
 
-    def __init__(self, schedule: Schedule, vehicles: int, seed: int) -> None:
+    def __init__(self, schedule: UsageSchedule, vehicles: int, seed: int) -> None:
         count = min(vehicles, VEHICLES_MAX, TRIPS_MAX // schedule.trips_a_day)
         days = min(TRIPS_MAX // (count * schedule.trips_a_day), MONTH_DAYS)
         seconds = days * DAY_SECONDS

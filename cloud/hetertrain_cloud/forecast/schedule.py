@@ -22,7 +22,7 @@ STOP_SECONDS_MIN = 60.0
 _Hour = Annotated[float, Field(ge=0, le=24)]
 
 
-class Schedule(BaseModel):
+class UsageSchedule(BaseModel):
     """How a group's vehicles are used."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
@@ -71,7 +71,7 @@ class Schedule(BaseModel):
 
 
 @dataclass(frozen=True, slots=True)
-class Trip:
+class IgnitionSpan:
     """From ignition on to ignition off, in virtual seconds."""
 
     start: float
@@ -80,7 +80,9 @@ class Trip:
     """From then on it has a link; None: never."""
 
 
-def plan_trips(schedule: Schedule, count: int, seconds: float, seed: str) -> list[list[Trip]]:
+def plan_trips(
+    schedule: UsageSchedule, count: int, seconds: float, seed: str
+) -> list[list[IgnitionSpan]]:
     """Return, for each of ``count`` vehicles, the trips that begin within ``seconds``, in order."""
     # Apart, so that parking and Wi-Fi move no trip.
     rng, parking, wifi = (random.Random(f"{seed} {n}") for n in range(3))  # noqa: S311  # replayed
@@ -88,7 +90,7 @@ def plan_trips(schedule: Schedule, count: int, seconds: float, seed: str) -> lis
     daily = rng.sample(schedule.daily_seconds(count), count)
     parked = _parked_days(schedule, count, days, parking)
     queues = [list(range(count))] if schedule.never_together else [[i] for i in range(count)]
-    trips: list[list[Trip]] = [[] for _ in range(count)]
+    trips: list[list[IgnitionSpan]] = [[] for _ in range(count)]
     for day in range(days):
         for queue in queues:
             for index, at, length in _one_day(schedule, {i: daily[i] for i in queue}, rng):
@@ -98,14 +100,16 @@ def plan_trips(schedule: Schedule, count: int, seconds: float, seed: str) -> lis
     return trips
 
 
-def _parked_days(schedule: Schedule, count: int, days: int, rng: random.Random) -> dict[int, range]:
+def _parked_days(
+    schedule: UsageSchedule, count: int, days: int, rng: random.Random
+) -> dict[int, range]:
     chosen = rng.sample(range(count), math.ceil(round(schedule.parked_share * count, 9)))
     firsts = {index: rng.randint(0, max(days - schedule.parked_days, 0)) for index in chosen}
     return {index: range(first, first + schedule.parked_days) for index, first in firsts.items()}
 
 
 def _one_day(
-    schedule: Schedule, daily: dict[int, float], rng: random.Random
+    schedule: UsageSchedule, daily: dict[int, float], rng: random.Random
 ) -> Iterator[tuple[int, float, float]]:
     """Yield (vehicle, second of the day, seconds) of trips that follow one another."""
     lengths = []
@@ -121,12 +125,16 @@ def _one_day(
         at += length + STOP_SECONDS_MIN
 
 
-def _trip(schedule: Schedule, start: float, seconds: float, rng: random.Random) -> Trip:
+def _trip(
+    schedule: UsageSchedule, start: float, seconds: float, rng: random.Random
+) -> IgnitionSpan:
     end = start + seconds
     if schedule.wifi_share is None:
-        return Trip(start, end, start)
+        return IgnitionSpan(start, end, start)
     has_wifi = rng.random() < schedule.wifi_share
-    return Trip(start, end, max(start, end - 60 * schedule.wifi_minutes) if has_wifi else None)
+    return IgnitionSpan(
+        start, end, max(start, end - 60 * schedule.wifi_minutes) if has_wifi else None
+    )
 
 
 def time_unit(seconds: float) -> tuple[str, float]:

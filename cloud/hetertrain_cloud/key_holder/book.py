@@ -9,18 +9,18 @@ from pydantic import Field
 from hetertrain_core.privacy.accounting import epsilon_of, plain_epsilon
 from hetertrain_core.privacy.plan import read_plan
 from hetertrain_core.privacy.records import Record
-from hetertrain_core.privacy.reports import Refusal
+from hetertrain_core.privacy.reports import RefusedEnvelope
 
 
-class Reply(Record):
+class StoredReply(Record):
     """The part that lets a batch be answered again."""
 
     answer: bytes
-    left_out: tuple[Refusal, ...]
+    left_out: tuple[RefusedEnvelope, ...]
 
 
 class KeptReply(Record):
-    """Where a batch's ``Reply`` is."""
+    """Where a batch's ``StoredReply`` is."""
 
     batch: str
     original: str
@@ -28,7 +28,7 @@ class KeptReply(Record):
     part: str
 
 
-class Entry(Record):
+class BookEntry(Record):
     """One plan."""
 
     digest: str
@@ -49,7 +49,7 @@ class Entry(Record):
     """The state of correlated noise."""
     replies: tuple[KeptReply, ...] = ()
 
-    def without_secrets(self) -> Entry:
+    def without_secrets(self) -> BookEntry:
         """Return the entry of a plan that opens no further batch."""
         return self.model_copy(update={"key_part": "", "used_part": "", "noise_part": ""})
 
@@ -77,7 +77,7 @@ class Book(Record):
     """The whole ledger. It holds the signing key, so that a lost ledger shows as another one."""
 
     signing_key: bytes = Field(repr=False)
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[BookEntry, ...] = ()
     """The one that changed last is last."""
 
     @property

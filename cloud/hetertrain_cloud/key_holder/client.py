@@ -32,12 +32,12 @@ from hetertrain_core.base.text import printable
 from hetertrain_core.base.url_paths import url_path
 from hetertrain_core.identity.control import http_client
 from hetertrain_core.identity.security import public_digest
-from hetertrain_core.privacy.plan import BATCH_MAX, Plan, Terms, read_plan
+from hetertrain_core.privacy.plan import BATCH_MAX, PrivacyPlan, Terms, read_plan
 from hetertrain_core.privacy.reports import (
     Answer,
     BatchError,
     Envelope,
-    Refusal,
+    RefusedEnvelope,
     batch_digest,
     read_answer,
 )
@@ -93,7 +93,7 @@ class KeyHolderClient:
         """
         return self._trust()[0]
 
-    def make_plan(self, terms: Terms) -> Plan:
+    def make_plan(self, terms: Terms) -> PrivacyPlan:
         """Return the plan for these terms; see ``KeyHolderPort``."""
         content = self._ask("POST", "/v1/plans", terms.encode())
         with self._verifying():
@@ -104,11 +104,11 @@ class KeyHolderClient:
 
     def open(
         self,
-        plan: Plan,
+        plan: PrivacyPlan,
         envelopes: Sequence[Envelope],
         *,
         seen: int = 0,
-        left_out: Sequence[Refusal] = (),
+        left_out: Sequence[RefusedEnvelope] = (),
     ) -> Answer:
         """Open a batch; see ``KeyHolderPort``."""
         if len(envelopes) + len(left_out) > BATCH_MAX:
@@ -126,7 +126,7 @@ class KeyHolderClient:
                 raise PrivacyError("answer_mismatch", "the answer belongs to another batch")
         return answer
 
-    def end(self, plan: Plan) -> None:
+    def end(self, plan: PrivacyPlan) -> None:
         """Have the plan's key deleted; see ``KeyHolderPort``."""
         self._ask("DELETE", url_path("v1", "plans", plan.digest), b"")
 

@@ -12,14 +12,14 @@ from hetertrain_core.base.config import read_text
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.privacy.plan import BATCH_MAX
 from hetertrain_core.privacy.records import Record
-from hetertrain_core.privacy.reports import Envelope, Refusal
+from hetertrain_core.privacy.reports import Envelope, RefusedEnvelope
 from hetertrain_core.protocol.messages import Count
 
 MEDIA_TYPE = "application/msgpack"
 BODY_BYTES_MAX = 5 << 20
 """Of requests and responses: the largest batch and the largest answer both fit."""
 TOKEN_CHARACTERS_MIN, TOKEN_CHARACTERS_MAX = 32, 512
-Refusals = Annotated[tuple[Refusal, ...], Field(max_length=BATCH_MAX)]
+Refusals = Annotated[tuple[RefusedEnvelope, ...], Field(max_length=BATCH_MAX)]
 
 
 class Identity(Record):

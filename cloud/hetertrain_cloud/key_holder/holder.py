@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from numpy.typing import NDArray
 
-from hetertrain_cloud.key_holder.book import Book, Entry, KeptReply, Reply
+from hetertrain_cloud.key_holder.book import Book, BookEntry, KeptReply, StoredReply
 from hetertrain_cloud.key_holder.noise import Noise, check_sampler, secure_noise
 from hetertrain_core.base.errors import LedgerError, PrivacyError
 from hetertrain_core.identity.security import public_digest, utc_now
@@ -31,8 +31,8 @@ from hetertrain_core.privacy.plan import (
     BATCH_MAX,
     BATCH_MIN,
     LEVELS,
-    Plan,
     PlanBody,
+    PrivacyPlan,
     Terms,
     read_plan,
 )
@@ -44,7 +44,7 @@ from hetertrain_core.privacy.reports import (
     BatchError,
     Envelope,
     Reason,
-    Refusal,
+    RefusedEnvelope,
     batch_digest,
     read_answer,
 )
@@ -60,7 +60,7 @@ Used = dict[str, tuple[int, int]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Limits:
+class PlanLimits:
     """Which plans a key holder serves."""
 
     max_epsilon: float | None = None
@@ -86,7 +86,7 @@ class KeyHolder:
     def __init__(
         self,
         store: LedgerStore,
-        limits: Limits | None = None,
+        limits: PlanLimits | None = None,
         *,
         noise: Noise = secure_noise,
         identity: ec.EllipticCurvePrivateKey | None = None,
@@ -99,7 +99,7 @@ class KeyHolder:
             LedgerError: the ledger is damaged, missing or rolled back.
             StoreError: the disk fails.
         """
-        self._store, self._limits, self._noise = store, limits or Limits(), noise
+        self._store, self._limits, self._noise = store, limits or PlanLimits(), noise
         with store.locked():
             if not store.read():
                 key = identity or ec.generate_private_key(ec.SECP256R1())
@@ -113,7 +113,7 @@ class KeyHolder:
         self.fingerprint = public_digest(self.signing_key.public_key())
         """What owners pin."""
 
-    def make_plan(self, terms: Terms) -> Plan:
+    def make_plan(self, terms: Terms) -> PrivacyPlan:
         """Sign terms with a fresh key, or return the plan that was signed for them before."""
         terms = Terms.decode(terms.encode())  # A copy with changes was never validated.
         self._limits.check(terms)
@@ -134,7 +134,7 @@ class KeyHolder:
             public_key, secret = key.public_key().public_bytes_raw(), key.private_bytes_raw()
             body = PlanBody(terms=terms, public_key=public_key, signer=signer)
             plan = read_plan(Signed.of(plans.LABEL, body, self.signing_key).encode())
-            entry = Entry(
+            entry = BookEntry(
                 digest=plan.digest,
                 plan=plan.encoded,
                 identity=identity,
@@ -144,7 +144,7 @@ class KeyHolder:
             self._commit(book, entry, [secret])
         return plan
 
-    def plan(self, digest: str) -> Plan:
+    def plan(self, digest: str) -> PrivacyPlan:
         """Return a plan that it has signed.
 
         Raises:
@@ -155,11 +155,11 @@ class KeyHolder:
 
     def open(
         self,
-        plan: Plan,
+        plan: PrivacyPlan,
         envelopes: Sequence[Envelope],
         *,
         seen: int = 0,
-        left_out: Sequence[Refusal] = (),
+        left_out: Sequence[RefusedEnvelope] = (),
     ) -> Answer:
         """Answer a batch with the sum of its masks minus noise; see ``KeyHolderPort``."""
         if len(envelopes) + len(left_out) > BATCH_MAX:
@@ -187,7 +187,7 @@ class KeyHolder:
             noise, state = self._correlate(entry, plan.terms, fresh)
             entry, counts = _spend(entry, used, envelopes)
             answer = self._sign(entry, plan, batch, masks - noise.astype(WORD))
-            reply = Reply(answer=answer.encoded, left_out=tuple(left_out)).encode()
+            reply = StoredReply(answer=answer.encoded, left_out=tuple(left_out)).encode()
             kept = KeptReply(batch=batch, original=original, part=part_name(reply))
             replies = (*entry.replies, kept)[-REPLIES_KEPT:]
             noise_part = part_name(state) if state else ""
@@ -197,7 +197,7 @@ class KeyHolder:
             self._commit(book, entry, [reply, counts, state])
         return answer
 
-    def end(self, plan: Plan) -> None:
+    def end(self, plan: PrivacyPlan) -> None:
         """Delete a plan's key, noise state and answers. An unknown plan has none."""
         with self._store.locked():
             book = self._own_book()
@@ -206,14 +206,16 @@ class KeyHolder:
                     ended = {"is_ended": True, "replies": ()}
                     self._commit(book, entry.without_secrets().model_copy(update=ended), [])
 
-    def _earlier_answer(self, entry: Entry, plan: Plan, batch: str, seen: int) -> Answer | None:
+    def _earlier_answer(
+        self, entry: BookEntry, plan: PrivacyPlan, batch: str, seen: int
+    ) -> Answer | None:
         """Return the stored answer to a batch; None: it is new, and the plan still takes one."""
         if seen > entry.batches:
             text = f"the cloud has received batch {seen}, but the ledger ends at {entry.batches}"
             raise PrivacyError("ledger_behind", f"{text}: it was rolled back, so end the plan")
         for kept in entry.replies:
             if batch in (kept.batch, kept.original):
-                reply = Reply.decode(self._store.part(kept.part))
+                reply = StoredReply.decode(self._store.part(kept.part))
                 if batch != kept.batch:
                     raise BatchError(reply.left_out)
                 return read_answer(plan, reply.answer)
@@ -221,7 +223,7 @@ class KeyHolder:
             raise PrivacyError("plan_ended", f"the plan has ended after {entry.batches} batches")
         return None
 
-    def _used(self, entry: Entry) -> Used:
+    def _used(self, entry: BookEntry) -> Used:
         if not entry.used_part:
             return {}
         used: Used = msgpack.unpackb(self._store.part(entry.used_part), use_list=False)
@@ -238,7 +240,7 @@ class KeyHolder:
         return masks, self._noise(terms.size, terms.noise_multiplier * LEVELS)
 
     def _correlate(
-        self, entry: Entry, terms: Terms, fresh: NDArray[np.int64]
+        self, entry: BookEntry, terms: Terms, fresh: NDArray[np.int64]
     ) -> tuple[NDArray[np.int64], bytes]:
         """Return the batch's noise, and the state to keep; empty: the noise is independent."""
         if terms.correlation is None:
@@ -249,7 +251,9 @@ class KeyHolder:
         noise, following = terms.correlation.step(state, fresh)
         return noise, following.astype("<f8").tobytes()
 
-    def _sign(self, entry: Entry, plan: Plan, batch: str, values: NDArray[Any]) -> Answer:
+    def _sign(
+        self, entry: BookEntry, plan: PrivacyPlan, batch: str, values: NDArray[Any]
+    ) -> Answer:
         body = AnswerBody(
             plan=plan.digest,
             batch=batch,
@@ -269,7 +273,7 @@ class KeyHolder:
             raise LedgerError("the privacy ledger was replaced by another key holder's")
         return book
 
-    def _commit(self, book: Book, changed: Entry, parts: Sequence[bytes]) -> None:
+    def _commit(self, book: Book, changed: BookEntry, parts: Sequence[bytes]) -> None:
         entries = [*(each for each in book.entries if each.digest != changed.digest), changed]
         forgotten = {each.digest for each in [e for e in entries if e.is_ended][:-ENDED_PLANS_KEPT]}
         kept = tuple(each for each in entries if each.digest not in forgotten)
@@ -333,7 +337,7 @@ def _admit(
             "full": not numbers and room <= 0,
         }
         if reason := next((reason for reason, holds in faults.items() if holds), None):
-            refusals.append(Refusal(envelope=envelope, reason=reason))
+            refusals.append(RefusedEnvelope(envelope=envelope, reason=reason))
         else:
             admitted.add(envelope.node)
             room -= not numbers
@@ -344,7 +348,7 @@ def _admit(
         raise PrivacyError("batch_small", text)
 
 
-def _spend(entry: Entry, used: Used, envelopes: Sequence[Envelope]) -> tuple[Entry, bytes]:
+def _spend(entry: BookEntry, used: Used, envelopes: Sequence[Envelope]) -> tuple[BookEntry, bytes]:
     """Mark a batch's numbers in ``used``; return the entry after it, and its new ``used_part``."""
     number, most = entry.batches + 1, entry.most_reports
     for envelope in envelopes:
@@ -361,14 +365,14 @@ def _spend(entry: Entry, used: Used, envelopes: Sequence[Envelope]) -> tuple[Ent
     return entry.model_copy(update=counts), part
 
 
-def _entry(book: Book, digest: str) -> Entry:
+def _entry(book: Book, digest: str) -> BookEntry:
     for entry in book.entries:
         if entry.digest == digest:
             return entry
     raise PrivacyError("plan_unknown", "this key holder has no such plan")
 
 
-def _same_plan(entry: Entry, terms: Terms) -> Plan:
+def _same_plan(entry: BookEntry, terms: Terms) -> PrivacyPlan:
     plan, subject = read_plan(entry.plan), terms.scope.subject
     if entry.is_ended:
         raise PrivacyError("plan_ended", f"the plan of {subject} has ended")

@@ -10,8 +10,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain_core.base.errors import KeyHolderError
-from hetertrain_core.privacy.plan import Plan, Terms
-from hetertrain_core.privacy.reports import Answer, BatchError, Envelope, Refusal, Report, batch_sum
+from hetertrain_core.privacy.plan import PrivacyPlan, Terms
+from hetertrain_core.privacy.reports import (
+    Answer,
+    BatchError,
+    Envelope,
+    RefusedEnvelope,
+    Report,
+    batch_sum,
+)
 
 _ATTEMPTS_MAX = 4
 """Two suffice unless somebody else opens batches of the plan meanwhile."""
@@ -24,7 +31,7 @@ class KeyHolderPort(Protocol):
     One in this process raises ``StoreError`` for its disk, and ``LedgerError`` for damage.
     """
 
-    def make_plan(self, terms: Terms) -> Plan:
+    def make_plan(self, terms: Terms) -> PrivacyPlan:
         """Return the plan for these terms: always the same for one scope and instance.
 
         Raises:
@@ -34,11 +41,11 @@ class KeyHolderPort(Protocol):
 
     def open(
         self,
-        plan: Plan,
+        plan: PrivacyPlan,
         envelopes: Sequence[Envelope],
         *,
         seen: int = 0,
-        left_out: Sequence[Refusal] = (),
+        left_out: Sequence[RefusedEnvelope] = (),
     ) -> Answer:
         """Open a batch. A recent batch gets the same bytes again.
 
@@ -51,7 +58,7 @@ class KeyHolderPort(Protocol):
                 ``terms_refused`` or ``ledger_behind``.
         """
 
-    def end(self, plan: Plan) -> None:
+    def end(self, plan: PrivacyPlan) -> None:
         """Delete the plan's key, noise state and answers for good. Store your results first."""
 
 
@@ -61,7 +68,7 @@ class Opened:
 
     reports: tuple[Report, ...]
     """Those that were not refused: the ones in ``total``, if there is an answer."""
-    refusals: tuple[Refusal, ...]
+    refusals: tuple[RefusedEnvelope, ...]
     """Keep the reports of those that are not ``is_final`` for a later batch."""
     answer: Answer | None = None
     """None: too few reports were left. They are not used up."""
@@ -70,7 +77,7 @@ class Opened:
 
 
 def open_batch(
-    holder: KeyHolderPort, plan: Plan, reports: Iterable[Report], *, seen: int = 0
+    holder: KeyHolderPort, plan: PrivacyPlan, reports: Iterable[Report], *, seen: int = 0
 ) -> Opened:
     """Open a batch without the reports that the key holder refuses. Copies count once.
 
@@ -80,13 +87,13 @@ def open_batch(
         PrivacyError: as ``KeyHolderPort.open``, except for refused envelopes and a small batch.
     """
     good: dict[Envelope, Report] = {}
-    misfits: list[Refusal] = []
+    misfits: list[RefusedEnvelope] = []
     for report in reports:
         if report.fits(plan):
             good.setdefault(report.envelope, report)
         else:
-            misfits.append(Refusal(envelope=report.envelope, reason="malformed"))
-    left_out: list[Refusal] = []
+            misfits.append(RefusedEnvelope(envelope=report.envelope, reason="malformed"))
+    left_out: list[RefusedEnvelope] = []
     for _ in range(_ATTEMPTS_MAX):
         batch, refusals = tuple(good.values()), (*misfits, *left_out)
         if len(batch) < plan.terms.batch_min:

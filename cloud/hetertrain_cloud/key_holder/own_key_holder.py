@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
     from hetertrain_cloud.key_holder.client import KeyHolderClient
     from hetertrain_cloud.key_holder.holder import KeyHolder
-    from hetertrain_core.privacy.plan import Plan, Terms
-    from hetertrain_core.privacy.reports import Answer, Envelope, Refusal
+    from hetertrain_core.privacy.plan import PrivacyPlan, Terms
+    from hetertrain_core.privacy.reports import Answer, Envelope, RefusedEnvelope
 
 FINGERPRINT_FILE, IDENTITY_FILE = "control/key-holder.fingerprint", "control/key-holder.key"
 """In the state directory and in a backup. The second has the signing key, encrypted with the
@@ -89,11 +89,11 @@ class OwnKeyHolder:
 
     def open(self, identity: EllipticCurvePrivateKey | None = None) -> KeyHolder:
         """Return the ledger's key holder, whichever it is; a new ledger gets ``identity``."""
-        from hetertrain_cloud.key_holder.holder import KeyHolder, Limits
+        from hetertrain_cloud.key_holder.holder import KeyHolder, PlanLimits
 
         # A least batch cannot protect vehicles from the party that holds the key.
         store = LedgerFolder(self.directory, has_secrets=True)
-        return KeyHolder(store, Limits(batch_min=2), identity=identity)
+        return KeyHolder(store, PlanLimits(batch_min=2), identity=identity)
 
     def reach(self) -> KeyHolder:
         """Return the key holder in this process; only the cloud's first is made unasked.
@@ -116,7 +116,7 @@ class RememberedService:
     client: KeyHolderClient
     own: OwnKeyHolder
 
-    def make_plan(self, terms: Terms) -> Plan:
+    def make_plan(self, terms: Terms) -> PrivacyPlan:
         """Return the plan for these terms, unless the service has become another key holder."""
         found = self.client.identify()
         if not (remembered := self.own.remembered()):
@@ -131,15 +131,15 @@ class RememberedService:
 
     def open(
         self,
-        plan: Plan,
+        plan: PrivacyPlan,
         envelopes: Sequence[Envelope],
         *,
         seen: int = 0,
-        left_out: Sequence[Refusal] = (),
+        left_out: Sequence[RefusedEnvelope] = (),
     ) -> Answer:
         """Open a batch; see ``KeyHolderPort``."""
         return self.client.open(plan, envelopes, seen=seen, left_out=left_out)
 
-    def end(self, plan: Plan) -> None:
+    def end(self, plan: PrivacyPlan) -> None:
         """Have the plan's key deleted; see ``KeyHolderPort``."""
         self.client.end(plan)

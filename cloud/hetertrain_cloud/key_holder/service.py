@@ -34,7 +34,7 @@ from hetertrain_cloud.key_holder.exchange import (
     proof_of,
     read_token,
 )
-from hetertrain_cloud.key_holder.holder import KeyHolder, Limits
+from hetertrain_cloud.key_holder.holder import KeyHolder, PlanLimits
 from hetertrain_cloud.key_holder.noise import check_sampler
 from hetertrain_cloud.key_holder.settings import KeyHolderSettings
 from hetertrain_cloud.key_holder.tls import write_credential
@@ -160,7 +160,7 @@ def serve(settings: KeyHolderSettings) -> None:
         StoreError: the disk fails, or another service uses the folder.
     """
     check_sampler()
-    limits = Limits(
+    limits = PlanLimits(
         max_epsilon=settings.max_epsilon, delta=settings.privacy_delta, batch_min=settings.batch_min
     )
     holder = KeyHolder(settings.ledger(), limits)

@@ -296,10 +296,10 @@ def show_release(a: argparse.Namespace, release: ReleaseStory, *, has_warned: bo
     }
     if state == Phase.UNSIGNED:
         from hetertrain_cloud.operator.releases.release_terms import (
-            Terms,  # Too slow for other commands.
+            ReleaseTerms,  # Too slow for other commands.
         )
 
-        steps[state] = Terms.shown(release).command
+        steps[state] = ReleaseTerms.shown(release).command
     if state == Phase.SHADOW and release_text.is_convincing(required(release.shadow)):
         steps[state] = f"release promote {name}"
     if release.field.state == "decayed":

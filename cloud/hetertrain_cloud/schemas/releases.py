@@ -7,7 +7,7 @@ from typing import Any
 
 from pydantic import Field
 
-from hetertrain._export.file_figures import Measurement
+from hetertrain._export.file_figures import FileMeasurement
 from hetertrain_cloud.schemas.acceptance import Accepted
 from hetertrain_cloud.schemas.coverage import Coverage
 from hetertrain_cloud.schemas.depots import DepotShown
@@ -125,7 +125,7 @@ class Origin(Body):
     )
     export_caveat: str = Field("", exclude=True)  # The release itself has it, also in lists.
     unverified: Unverified | None = Field(None, description="null: no file needs a measurement")
-    measurement: Measurement | None = Field(
+    measurement: FileMeasurement | None = Field(
         None, description="of a file that is not verified; `metrics` are then that file's"
     )
     accepts: list[str] = Field([], exclude=True)  # ``accepted`` has those that have applied.

@@ -19,7 +19,7 @@ from hetertrain_cloud.control.jobs.groups import group_places
 from hetertrain_cloud.control.releases.released_versions import released_versions
 from hetertrain_cloud.control.releases.speakers import expelled_gateways
 from hetertrain_cloud.control.shards import known_gateways
-from hetertrain_cloud.decisions.usual_route import Gateways
+from hetertrain_cloud.decisions.usual_route import KnownGateways
 from hetertrain_cloud.evaluation.groups_file import write_groups
 from hetertrain_cloud.evaluation.sampling import GroupPlaces
 from hetertrain_cloud.store.exclusions_file import write_exclusions
@@ -38,7 +38,7 @@ class _Written(NamedTuple):
     exclusions: Exclusions | None = None
     released: ReleasedVersions | None = None
     groups: GroupPlaces | None = None
-    gateways: Gateways | None = None
+    gateways: KnownGateways | None = None
     numbers: tuple[int, int | None] | None = None
     """Those of the newest audit entry and list of shards at the time."""
     due_at: float = 0.0

@@ -23,7 +23,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from hetertrain_cloud.aggregator.job_folder import prepare_histories
 from hetertrain_cloud.backup.resume import check_complete, take_up
 from hetertrain_cloud.cluster.handover import INITIAL_FILE
-from hetertrain_cloud.cluster.member import Member
+from hetertrain_cloud.cluster.member import ClusterMember
 from hetertrain_cloud.control.access.pki.authority import CERTIFICATE_FILE, Authority, write_own
 from hetertrain_cloud.control.access.pki.shared_authority import bind, open_authority
 from hetertrain_cloud.control.broker.access import AGGREGATOR
@@ -98,11 +98,11 @@ class Supervisor:
         self._log = get_logger(part="supervisor")
         self._mailbox: Mailbox[None] = Mailbox()
         self._database = settings.open_database()
-        self._member: Member | None = None
+        self._member: ClusterMember | None = None
         objects = open_objects(settings, self._database)
         if objects is not None and settings.runs_aggregators:
             self._database.idle_seconds_max = IDLE_SECONDS_MAX
-            self._member = Member(objects, settings.supervisor, settings.jobs_directory)
+            self._member = ClusterMember(objects, settings.supervisor, settings.jobs_directory)
         self._exclusions = ExclusionsWriter(self._database, settings.jobs_directory)
         self._eraser = JobEraser(self._database, settings.jobs_directory)
         self._children: dict[str, ChildProcess[Function]] = {}

@@ -25,7 +25,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from hetertrain_cloud.store.new_version import NewVersion
-from hetertrain_cloud.store.records.evaluation_record import Record, Source
+from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord, Source
 from hetertrain_cloud.store.records.headline_record import NotedHeadline, read_headline
 from hetertrain_core.base.errors import StoreError
 from hetertrain_core.base.logging import get_logger
@@ -89,7 +89,7 @@ _SOURCES = {
 """What ``$table`` stands for in a query: a job's own store has no rows of other jobs."""
 _LATEST = ALL
 HEADLINE_NOTE, JUDGED_NOTE, ROUNDS_NOTE = "headline", "judged from", "rounds"
-_RECORD = TypeAdapter(Record)
+_RECORD = TypeAdapter(EvaluationRecord)
 _RESULT: TypeAdapter[Result] = TypeAdapter(Probed | Result)
 _STATISTICS = TypeAdapter(dict[str, str])
 
@@ -154,7 +154,7 @@ def add_metrics(database: sqlite3.Connection, version: int, metrics: Mapping[str
     database.execute(f"INSERT OR REPLACE INTO metrics {copy}", (json.dumps(metrics), version))
 
 
-def add_evaluation(database: sqlite3.Connection, record: Record) -> None:
+def add_evaluation(database: sqlite3.Connection, record: EvaluationRecord) -> None:
     """Add what a version's metrics rest on."""
     row = {"version": record.version, "source": record.source, "record": asdict(record)}
     add_row(database, "evaluations", row)
@@ -334,7 +334,7 @@ WHERE version > :after AND version <= :until AND rolled_back_to IS NOT NULL ORDE
 
     def evaluations(
         self, versions: Iterable[int], source: Source | None = None
-    ) -> dict[int, Record]:
+    ) -> dict[int, EvaluationRecord]:
         """Return the evaluations of versions; of two, the cloud's, unless a ``source`` is given."""
         wanted = ", ".join(f"{version:d}" for version in versions) or "NULL"
         query = f"""
@@ -344,14 +344,14 @@ WHERE source IN (:one, :other) AND version IN ({wanted}) ORDER BY source DESC
         rows = self._read(query, one=source or "nodes", other=source or "cloud")
         return {each.version: each for each in _parsed(_RECORD, rows)}
 
-    def newest_evaluations(self, source: Source, limit: int) -> list[Record]:
+    def newest_evaluations(self, source: Source, limit: int) -> list[EvaluationRecord]:
         """Return the newest evaluations, complete or not, newest first."""
         query = """
 SELECT record FROM $evaluations WHERE source = :source ORDER BY version DESC LIMIT :limit
 """
         return list(_parsed(_RECORD, self._read(query, source=source, limit=limit)))
 
-    def evaluations_at(self, source: Source, places: Iterable[int]) -> list[Record]:
+    def evaluations_at(self, source: Source, places: Iterable[int]) -> list[EvaluationRecord]:
         """Return the first evaluation at or after each of some versions, oldest first."""
         first = "(SELECT min(version) FROM $evaluations WHERE source = :source AND version >= {:d})"
         wanted = ", ".join(map(first.format, places)) or "NULL"

@@ -10,7 +10,7 @@ from typing import Literal
 
 from pydantic import TypeAdapter
 
-from hetertrain_core.evaluation.outliers import Evidence
+from hetertrain_core.evaluation.outliers import OutlierEvidence
 
 SUSPECTS_NOTE, ROLLBACKS_NOTE = "suspects", "rollbacks"
 
@@ -19,7 +19,7 @@ SUSPECTS_NOTE, ROLLBACKS_NOTE = "suspects", "rollbacks"
 class Suspect:
     """A node whose results have differed lately."""
 
-    evidence: Evidence
+    evidence: OutlierEvidence
     """The newest in which it differed."""
     sound_version: int | None
     """The last evaluated version from before it began to differ; None: none is known."""
@@ -46,7 +46,7 @@ class Suspect:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rollback:
+class OwnRollback:
     """One that a job has ordered itself, after a suspension."""
 
     nodes: tuple[str, ...]
@@ -60,7 +60,7 @@ class Rollback:
 
 
 _SUSPECTS = TypeAdapter(dict[str, Suspect])
-_ROLLBACKS = TypeAdapter(list[Rollback])
+_ROLLBACKS = TypeAdapter(list[OwnRollback])
 
 
 def write_suspects(suspects: Mapping[str, Suspect]) -> str:
@@ -73,11 +73,11 @@ def read_suspects(note: str | None) -> dict[str, Suspect]:
     return _SUSPECTS.validate_json(note or "{}")
 
 
-def write_rollbacks(rollbacks: Sequence[Rollback]) -> str:
+def write_rollbacks(rollbacks: Sequence[OwnRollback]) -> str:
     """Return the text of the note."""
     return _ROLLBACKS.dump_json(list(rollbacks)).decode()
 
 
-def read_rollbacks(note: str | None) -> list[Rollback]:
+def read_rollbacks(note: str | None) -> list[OwnRollback]:
     """Return the rollbacks, oldest first; ``note`` None: the job has none."""
     return _ROLLBACKS.validate_json(note or "[]")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from hetertrain_cloud.schemas.options.record_options import MEANINGS, UNDISCLOSED
-from hetertrain_core.protocol.rules.recording import Status
+from hetertrain_core.protocol.rules.recording import RecordingStatus
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.jobs import JobShown
@@ -42,8 +42,10 @@ def recording_rows(job: JobShown) -> list[tuple[int, str, str]]:
     counts = job.recording
     if counts is None:
         return []
-    counts = counts if set(counts) == {UNDISCLOSED} else {Status.ENOUGH.value: 0} | counts
-    codes = sorted(counts, key=lambda code: (code != Status.ENOUGH, -counts[code], code))
+    counts = counts if set(counts) == {UNDISCLOSED} else {RecordingStatus.ENOUGH.value: 0} | counts
+    codes = sorted(counts, key=lambda code: (code != RecordingStatus.ENOUGH, -counts[code], code))
     none = NONE_RECORDED if job.input and not job.specification.record else NONE_READY
-    meanings = MEANINGS | ({} if counts.get(Status.ENOUGH) else {Status.ENOUGH: none})
+    meanings = MEANINGS | (
+        {} if counts.get(RecordingStatus.ENOUGH) else {RecordingStatus.ENOUGH: none}
+    )
     return [(counts[code], code, meanings.get(code, code)) for code in codes]

@@ -21,7 +21,7 @@ from hetertrain_edge.relay.interface import Relay
 from hetertrain_edge.shard_contract import CHECK_IN, DRAINING, EMPTY_FILE, OWES_NEWS
 
 
-class Shard(NamedTuple):
+class ParentShard(NamedTuple):
     """The shard or depot that has started a gateway."""
 
     pipe: Connection
@@ -33,10 +33,10 @@ def announcement(job: str, gateway: str, presence: CellPresence | None = None) -
     return Outgoing(topics.presence(job, gateway), pack(presence or CellPresence()), retain=True)
 
 
-class Presence(Relay):
+class ShardPresence(Relay):
     """Tells vehicles whether the gateway serves, and drains it when its shard does."""
 
-    def __init__(self, driver: GatewayDriver, shard: Shard, report: CellReport) -> None:
+    def __init__(self, driver: GatewayDriver, shard: ParentShard, report: CellReport) -> None:
         self._driver, self._report, (self._pipe, self._is_depot) = driver, report, shard
         self._job, self._node = driver.uplink.state.job, driver.uplink.state.node
         self._wanted = CellPresence()

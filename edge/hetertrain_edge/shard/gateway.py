@@ -15,7 +15,7 @@ from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.messages import NodeState
 from hetertrain_core.transport import mqtt
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
-from hetertrain_edge.relay.shard_presence import Shard
+from hetertrain_edge.relay.shard_presence import ParentShard
 from hetertrain_edge.service import GatewayService, GatewaySettings
 
 
@@ -65,7 +65,7 @@ def run_shard_gateway(
     end_with_parent()
     try:
         GatewayService(
-            ShardGatewaySettings(**settings), shard=Shard(pipe, settings["is_depot"])
+            ShardGatewaySettings(**settings), shard=ParentShard(pipe, settings["is_depot"])
         ).run()
     except HetertrainError as error:
         get_logger(node=settings["node"]).error("gateway_failed", error=str(error))

@@ -20,7 +20,7 @@ HUNG_SECONDS, START_SECONDS = 60.0, 600.0
 Run = Callable[[dict[str, Any], Connection], None]
 
 
-class GatewayProcess:
+class ShardGateway:
     """The cell's main thread owns it."""
 
     def __init__(self, job: str, run: Run, log: Logger, now: float) -> None:

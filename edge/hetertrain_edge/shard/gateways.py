@@ -12,11 +12,11 @@ from collections.abc import Callable
 from typing import Any
 
 from hetertrain_core.base.logging import Logger
-from hetertrain_core.identity.check_in import GATEWAYS_MAX, GatewayFigures, Instructions, ShardJob
+from hetertrain_core.identity.check_in import GATEWAYS_MAX, CellJob, GatewayFigures, Instructions
 from hetertrain_core.identity.known_brokers import brokers_file
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.exchanges.shards import CellPresence, gateway_name
-from hetertrain_edge.shard.gateway_process import GatewayProcess, Run
+from hetertrain_edge.shard.gateway_process import Run, ShardGateway
 from hetertrain_edge.shard.settings import ShardSettings
 from hetertrain_edge.shard_contract import EMPTY_FILE
 
@@ -25,7 +25,7 @@ IDLE_SECONDS = 60.0
 """A gateway of a job that does not run ends after so long without vehicles."""
 
 
-class Gateways:
+class ShardGateways:
     """The cell's main thread owns it; ``settings_of`` returns a job's gateway's settings."""
 
     def __init__(
@@ -36,8 +36,8 @@ class Gateways:
         log: Logger,
     ) -> None:
         self._settings, self._settings_of, self._run, self._log = settings, settings_of, run, log
-        self._jobs: dict[str, ShardJob] = {}
-        self.processes: dict[str, GatewayProcess] = {}
+        self._jobs: dict[str, CellJob] = {}
+        self.processes: dict[str, ShardGateway] = {}
         """By job."""
         self._waiting: dict[str, GatewayFigures] = {}
         """The last figures of those that have ended with a backlog, by job."""
@@ -105,7 +105,7 @@ class Gateways:
     def want(self, job: str, now: float) -> None:
         """Have a gateway for a job, once the control plane has sent its certificate."""
         if job not in self.processes and len(self.processes) <= GATEWAYS_MAX:
-            self.processes[job] = GatewayProcess(job, self._run, self._log, now)
+            self.processes[job] = ShardGateway(job, self._run, self._log, now)
             self._waiting.pop(job, None)
 
     def look(self, presence: CellPresence, now: float) -> None:

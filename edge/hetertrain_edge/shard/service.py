@@ -52,7 +52,7 @@ from hetertrain_core.transport.brokers.mosquitto import (
 from hetertrain_core.transport.http.probes import ProbeServer
 from hetertrain_edge.shard.check_ins import CheckIns, Instructed, Refused, saved_instructions
 from hetertrain_edge.shard.gateway import ShardGatewaySettings, run_shard_gateway
-from hetertrain_edge.shard.gateways import Gateways
+from hetertrain_edge.shard.gateways import ShardGateways
 from hetertrain_edge.shard.revocations import disconnect
 from hetertrain_edge.shard.settings import ShardSettings
 
@@ -94,7 +94,7 @@ class ShardService:
         self._mailbox: Mailbox[Input] = host.new_mailbox()
         self._check_ins = CheckIns(settings, self._mailbox.put, self._log, host.monotonic)
         run = partial(run_shard_gateway, level=log_level, is_json=logs_json)
-        self._gateways = Gateways(settings, self._gateway_settings, run, self._log)
+        self._gateways = ShardGateways(settings, self._gateway_settings, run, self._log)
         self._told: Instructions | None = None
         self._links: dict[str, mqtt.Connection] = {}
         self._cells, self._cells_frame = CellList(number=0), b""

@@ -11,7 +11,7 @@ from hetertrain_core.base.config import Settings
 from hetertrain_core.identity.enrolment import AUTHORITY_FILE, KEY_FILE
 from hetertrain_core.protocol.exchanges.shards import HOST_PATTERN
 from hetertrain_core.protocol.messages import NAME_PATTERN
-from hetertrain_edge.updates.forwarding import Form
+from hetertrain_edge.updates.forwarding import PartialForm
 
 
 class ShardSettings(Settings):
@@ -64,8 +64,8 @@ class ShardSettings(Settings):
         description="after SIGTERM, how long to wait for vehicles to leave and for the cloud to "
         "acknowledge the backlog; a depot does not wait",
     )
-    forward: Form = Field(
-        Form.EXACT,
+    forward: PartialForm = Field(
+        PartialForm.EXACT,
         description="how gateways forward updates to the cloud, as for hetertrain gateway",
     )
     forward_seconds: float | None = Field(

@@ -33,8 +33,8 @@ from hetertrain_core.aggregation.newest_work import Work
 from hetertrain_core.aggregation.queue import (
     BATCH_UPDATES_MAX,
     CHAIN_UPDATES_MIN,
+    BatchLimits,
     Key,
-    Limits,
     LocalStep,
     Queued,
     UpdateQueue,
@@ -49,13 +49,13 @@ from hetertrain_core.protocol.messages import (
     QUARANTINED_MAX,
     Flushed,
     NodeState,
-    Outcome,
     Pull,
     Quarantined,
     Reason,
     Receipt,
     Sync,
     Update,
+    UpdateOutcome,
     Verdict,
 )
 from hetertrain_core.protocol.model import Model
@@ -74,7 +74,7 @@ Event = Update | NodeState | NodeGone | Flushed | Model | Sync | Pull | Receipt 
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class ForwardedBatch:
     """Updates that go up together."""
 
     updates: tuple[Queued, ...]
@@ -112,7 +112,7 @@ class Ready:
     verdict: Verdict | None = None
     done: tuple[Key, ...] = ()
     """Updates that the cloud has, or whose run has ended: the store forgets them."""
-    forward: Batch | None = None
+    forward: ForwardedBatch | None = None
     """To be put together, and stored before it is offered to the cloud."""
     flushed: int | None = None
     """The cell has nothing (more) to flush for this synchronisation."""
@@ -142,7 +142,7 @@ class Gateway(Collector):
     version: int = -1
     """The newest version known; -1 before the first."""
     waiting: UpdateQueue = field(default_factory=UpdateQueue)
-    in_flight: Batch | None = None
+    in_flight: ForwardedBatch | None = None
     bytes_max: float = math.inf
     """What a batch's updates may take; infinite: they go as their sum."""
     batch_policy: BatchPolicy | None = None
@@ -184,7 +184,7 @@ class Gateway(Collector):
                 self.members.handle(event)
             case Update():
                 verdict = self._accept(event, now)
-                persist = event if verdict.outcome is Outcome.MERGED else None
+                persist = event if verdict.outcome is UpdateOutcome.MERGED else None
             case Model():
                 done = self._change_run(event)
                 pulls = self._learn(event)
@@ -222,12 +222,12 @@ class Gateway(Collector):
         return tuple(Receipt(node=node, seq=seq, version=version) for node, seq in newest.items())
 
     @property
-    def limits(self) -> Limits:
+    def limits(self) -> BatchLimits:
         """What goes up at a time."""
         known = (self.statistics.get(base, Statistics()) for base in self.waiting.bases)
         slots = max((slots_for(each.value_limit) for each in known), default=1)
         num_updates = min(BATCH_UPDATES_MAX, CONTRIBUTIONS_MAX // slots)
-        return Limits(bases_max(self.gate.size), self.bytes_max, num_updates)
+        return BatchLimits(bases_max(self.gate.size), self.bytes_max, num_updates)
 
     def recollect(self, update: Update, now: float, step: LocalStep | None = None) -> bool:
         """Take back an update that was accepted before a restart; return whether there is use for
@@ -248,7 +248,7 @@ class Gateway(Collector):
         """Learn after a restart which of the updates are in flight, and will have their verdict."""
         batch = [queued for key in keys if (queued := self.waiting.updates.get(key)) is not None]
         self.waiting.remove(batch)
-        self.in_flight = Batch(tuple(batch), self.gate.run_id)
+        self.in_flight = ForwardedBatch(tuple(batch), self.gate.run_id)
         self._flying = frozenset(self.in_flight.keys)
 
     def fits(self, update: Update) -> bool:
@@ -293,7 +293,7 @@ class Gateway(Collector):
     def _accept(self, update: Update, now: float) -> Verdict:
         verdict = self._merge(update, now)
         self.note(update, verdict, update.base_version)
-        if verdict.outcome is Outcome.QUARANTINED and verdict.reason != Reason.LEFT_OUT:
+        if verdict.outcome is UpdateOutcome.QUARANTINED and verdict.reason != Reason.LEFT_OUT:
             entry = update.node, update.seq, str(verdict.reason)
             others = (each for each in self.quarantined if each != entry)
             self.quarantined = (*others, entry)[-QUARANTINED_MAX:]
@@ -336,7 +336,7 @@ class Gateway(Collector):
         if not verdict.is_refusal:
             self.num_discarded -= batch.num_discarded
             self.quarantined = tuple(q for q in self.quarantined if q not in batch.quarantined)
-        if verdict.outcome is not Outcome.REJECTED:
+        if verdict.outcome is not UpdateOutcome.REJECTED:
             return batch.keys
         if batch.run_id != self.gate.run_id:
             self._orphan(len(batch.updates))
@@ -399,7 +399,7 @@ class Gateway(Collector):
     def _must_wait(self) -> bool:
         return self.in_flight is not None or (self.is_offline and self.waiting.num_chained > 0)
 
-    def _forward(self, now: float) -> tuple[Batch | None, int | None]:
+    def _forward(self, now: float) -> tuple[ForwardedBatch | None, int | None]:
         """Send up what is due; say so when there is nothing to flush."""
         if self._must_wait or now < self._not_before:
             return None, None
@@ -418,16 +418,18 @@ class Gateway(Collector):
         due_at = self._due_at()
         return (self._take_batch(None, now) if due_at is not None and now >= due_at else None), None
 
-    def _next_for_chain(self) -> Batch:
+    def _next_for_chain(self) -> ForwardedBatch:
         """Take out the chain, unless it has built on updates that the cloud must accept first."""
         if earlier := self.waiting.under_chain():
-            return Batch(self.waiting.take(self.limits, earlier), self.gate.run_id)
-        return Batch(self.waiting.take_chain(self.limits), self.gate.run_id, is_chain=True)
+            return ForwardedBatch(self.waiting.take(self.limits, earlier), self.gate.run_id)
+        return ForwardedBatch(self.waiting.take_chain(self.limits), self.gate.run_id, is_chain=True)
 
-    def _take_batch(self, sync: int | None, now: float) -> Batch:
-        return self._send(Batch(self.waiting.take(self.limits), self.gate.run_id, sync), now)
+    def _take_batch(self, sync: int | None, now: float) -> ForwardedBatch:
+        return self._send(
+            ForwardedBatch(self.waiting.take(self.limits), self.gate.run_id, sync), now
+        )
 
-    def _send(self, batch: Batch, now: float) -> Batch:
+    def _send(self, batch: ForwardedBatch, now: float) -> ForwardedBatch:
         self._left_at = now
         self.in_flight = replace(
             batch, num_discarded=self.num_discarded, quarantined=self.quarantined

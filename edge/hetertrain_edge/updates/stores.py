@@ -21,21 +21,21 @@ from hetertrain_core.storage.files import takes_writes
 from hetertrain_core.storage.store import FILE, Store
 from hetertrain_core.storage.writer import Then, nothing
 from hetertrain_edge.updates.backlog import PAGE_BYTES, Backlog
-from hetertrain_edge.updates.forwarding import Form, Forwarding
+from hetertrain_edge.updates.forwarding import Forwarding, PartialForm
 from hetertrain_edge.updates.saved_config import SavedConfig
 
 RETRY_SECONDS_MIN = 2.0
 """Longer after each failure in a row: all of a store is read each time."""
 
 
-class Stores:
+class GatewayStores:
     """The store of one gateway and what is in it; the thread that owns its driver owns them."""
 
     def __init__(
         self,
         directory: Path,
         first_seq: int,
-        form: Form,
+        form: PartialForm,
         inbox_bytes_max: int,
         uplink: Uplink,
         log: Logger,

@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_core.evaluation.evaluation import Headline, Result
 from hetertrain_core.protocol.model import Checkpoint
-from hetertrain_lab.sim.learning.fleet_task import FleetTask, Selection
+from hetertrain_lab.sim.learning.fleet_task import BestModelChoice, FleetTask
 
 type Validate = Callable[[Checkpoint], list[Result]]
 """Evaluates a model on the validation data, and returns a result for each holder of such data."""
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
+class ValidatedModel:
     """An averaged model, and its results on the validation data."""
 
     model: Checkpoint
@@ -25,8 +25,8 @@ class Candidate:
 class Chooser:
     """Averages a run's successive models, and keeps the average that validates best."""
 
-    best: Candidate
-    last: Candidate
+    best: ValidatedModel
+    last: ValidatedModel
 
     def __init__(
         self, fleet: FleetTask, validate: Validate | None = None, headline: Headline | None = None
@@ -42,7 +42,7 @@ class Chooser:
             TaskError: the direction of the headline metric is unknown.
         """
         self._validate = validate or (lambda model: [fleet.in_cloud(model)])
-        self._average, self._selection = Average(), Selection(fleet.task, headline)
+        self._average, self._selection = Average(), BestModelChoice(fleet.task, headline)
         self.add(fleet.initial)
         self.evaluate()
 
@@ -59,7 +59,7 @@ class Chooser:
 
     def evaluate(self) -> None:
         """Make the present average the ``last`` candidate, and the ``best`` if it is better."""
-        self.last = Candidate(self._newest, self._validate(self._newest))
+        self.last = ValidatedModel(self._newest, self._validate(self._newest))
         # Without any value the newest model stands, as in a job.
         if self._selection.offer(self.last.results) or not self._selection.best:
             self.best = self.last

@@ -21,10 +21,10 @@ from hetertrain_core.evaluation.evaluation import summarise
 from hetertrain_core.learning.layout import matches
 from hetertrain_core.protocol.description import differing
 from hetertrain_core.protocol.model import Checkpoint
-from hetertrain_lab.baselines.choice import Candidate, Chooser, Validate
+from hetertrain_lab.baselines.choice import Chooser, Validate, ValidatedModel
 from hetertrain_lab.baselines.tuning import scaled_rate
 from hetertrain_lab.sim.learning.fleet_task import FleetTask, copy_personal
-from hetertrain_lab.sim.learning.pooling import Pool, feed, pool_data
+from hetertrain_lab.sim.learning.pooling import PooledData, feed, pool_data
 from hetertrain_lab.sim.scenario import Learning
 from hetertrain_vehicle.trainer.trainer import Trainer
 
@@ -39,10 +39,10 @@ VERSIONS = 100
 class PooledRun:
     """The models that validation data has chosen during one run."""
 
-    chosen: dict[int, Candidate]
+    chosen: dict[int, ValidatedModel]
     """For each number of steps that was asked for, the best candidate until then. The version of
     its model is the step at which it was evaluated."""
-    last: Candidate
+    last: ValidatedModel
     """The newest candidate. It is the one to score if the validation data is the only data."""
     stopped: str
     """Why training ended early, or empty. The best candidate until then stands for later steps."""
@@ -123,7 +123,7 @@ def pooled_trainer(
     """
     if len(vehicles) == 1:
         return vehicles[0], ""
-    pool = pool_data(fleet, vehicles, seed) if mixes else Pool(None)
+    pool = pool_data(fleet, vehicles, seed) if mixes else PooledData(None)
     kind = RelayedTrainer if any(each.has_own_shapes for each in vehicles) else PooledTrainer
     return kind(fleet, vehicles, seed, pool.batches, vehicles[0].learning_rate), pool.obstacle
 

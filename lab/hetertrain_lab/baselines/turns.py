@@ -16,14 +16,14 @@ from typing import NamedTuple
 import numpy as np
 
 from hetertrain._task import Node
-from hetertrain_cloud.forecast.schedule import Trip, plan_trips
+from hetertrain_cloud.forecast.schedule import IgnitionSpan, plan_trips
 from hetertrain_core.base.errors import SettingsError, TrainError
 from hetertrain_core.learning import algorithm
 from hetertrain_core.learning.layout import Vector
 from hetertrain_core.learning.recipe import RECIPE
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_core.protocol.topics import CLOUD_CELL
-from hetertrain_lab.baselines.choice import Candidate, Chooser
+from hetertrain_lab.baselines.choice import Chooser, ValidatedModel
 from hetertrain_lab.baselines.server import Server, StepRule
 from hetertrain_lab.sim.learning.arrival import with_share
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
@@ -34,7 +34,7 @@ from hetertrain_vehicle.trainer.trainer import Trainer
 METHODS = FEDBUFF, FEDADAM, FEDAVG = "FedBuff", "FedAdam", "FedAvg"
 
 
-class Settings(NamedTuple):
+class BaselineSettings(NamedTuple):
     """What is tuned of one of ``METHODS``."""
 
     server_rate: float
@@ -47,7 +47,7 @@ class Settings(NamedTuple):
     """Adam on the server adds this to its divisor."""
 
 
-class Turn(NamedTuple):
+class OfferedTurn(NamedTuple):
     """A car's offer to train. It stands from ``start`` until ``trip_end``, both in seconds."""
 
     start: float
@@ -69,13 +69,13 @@ class Round(NamedTuple):
 class ServerRun(NamedTuple):
     """The models that validation data has chosen during one run."""
 
-    chosen: dict[int, Candidate]
+    chosen: dict[int, ValidatedModel]
     """The best candidate so far, by the steps that all cars had made."""
     stopped: str
     """Why training ended early, or empty."""
 
 
-def trips_of(scenario: Scenario, seed: int) -> list[list[Trip]]:
+def trips_of(scenario: Scenario, seed: int) -> list[list[IgnitionSpan]]:
     """Return each car's trips, as the simulator plans them.
 
     Raises:
@@ -91,7 +91,7 @@ def trips_of(scenario: Scenario, seed: int) -> list[list[Trip]]:
 
 def plan_turns(
     scenario: Scenario, seed: int, count: Callable[[Node], int], steps: int | None = None
-) -> list[Turn]:
+) -> list[OfferedTurn]:
     """Return, in order, the turns that our rules would allow if the job never rested.
 
     Args:
@@ -118,7 +118,7 @@ def plan_turns(
             length = min(steps or least, most)
             while (start := max(trip.start, due)) < trip.end:
                 seconds = length * plan.step_seconds
-                turns.append(Turn(start, trip.end, held, examples, length, seconds))
+                turns.append(OfferedTurn(start, trip.end, held, examples, length, seconds))
                 due = start + rules.turn_interval_seconds
     return sorted(turns, key=lambda turn: turn.start)
 
@@ -129,17 +129,17 @@ class Baseline:
     def __init__(
         self,
         server: Server,
-        turns: Iterable[Turn],
-        train: Callable[[Turn, Checkpoint], Vector],
+        turns: Iterable[OfferedTurn],
+        train: Callable[[OfferedTurn, Checkpoint], Vector],
         *,
         method: str,
-        settings: Settings,
+        settings: BaselineSettings,
     ) -> None:
         """``train`` makes a turn's steps from a version, and returns the car's model."""
         self._server, self._train, self._size = server, train, settings.size
         self._is_buffered, floor = method == FEDBUFF, None if method == FEDAVG else settings.floor
         self._rule = StepRule(settings.server_rate, settings.memory, floor)
-        self._clock, self._waiting, self._made = Clock(), deque[Turn](), deque[Round]()
+        self._clock, self._waiting, self._made = Clock(), deque[OfferedTurn](), deque[Round]()
         self._num_begun = self.num_turns = self.num_steps = self.num_bytes = 0
         for turn in turns:
             self._clock.at(turn.start, partial(self._offer, turn))
@@ -154,7 +154,7 @@ class Baseline:
             if self._made:
                 yield self._made.popleft()
 
-    def _offer(self, turn: Turn) -> None:
+    def _offer(self, turn: OfferedTurn) -> None:
         self._waiting.append(turn)
         self._admit()
 
@@ -168,7 +168,7 @@ class Baseline:
                 self._clock.at(now + turn.seconds, partial(self._finish, turn, base))
 
     @np.errstate(all="ignore")  # Tuning tries rates that diverge.
-    def _finish(self, turn: Turn, base: Checkpoint) -> None:
+    def _finish(self, turn: OfferedTurn, base: Checkpoint) -> None:
         server = self._server
         server.receive(turn.node.id, self._train(turn, base), base, turn.examples)
         self.num_turns += 1
@@ -186,7 +186,7 @@ class Cars:
         self._fleet, self._learning_rate = fleet, learning_rate
         self._trainers: dict[str, Trainer] = {}
 
-    def train(self, turn: Turn, base: Checkpoint) -> Vector:
+    def train(self, turn: OfferedTurn, base: Checkpoint) -> Vector:
         """Make a turn's steps from a version with a new optimiser, and return the car's model.
 
         Raises:
@@ -207,7 +207,11 @@ class Cars:
 
 
 def train_in_turns(
-    fleet: FleetTask, turns: Iterable[Turn], method: str, settings: Settings, steps: Sequence[int]
+    fleet: FleetTask,
+    turns: Iterable[OfferedTurn],
+    method: str,
+    settings: BaselineSettings,
+    steps: Sequence[int],
 ) -> ServerRun:
     """Train a task with one of ``METHODS``, and with a job's averaging and selection.
 
@@ -220,7 +224,7 @@ def train_in_turns(
     """
     server, cars = Server(fleet.initial, fleet.layout.buffers()), Cars(fleet, settings.local_rate)
     baseline = Baseline(server, turns, cars.train, method=method, settings=settings)
-    chooser, due, chosen = Chooser(fleet), deque(steps), dict[int, Candidate]()
+    chooser, due, chosen = Chooser(fleet), deque(steps), dict[int, ValidatedModel]()
     try:
         for made in baseline.rounds():
             with np.errstate(all="ignore"):

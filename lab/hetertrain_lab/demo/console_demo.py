@@ -34,11 +34,11 @@ from hetertrain_core.identity.control import ControlClient
 from hetertrain_core.storage.outputs import replacing
 from hetertrain_core.transport.brokers.mosquitto import find_mosquitto
 from hetertrain_lab.demo.applications import run_applications
-from hetertrain_lab.demo.console_fleet import CHARGING, Members, signals_file, vehicle_names
-from hetertrain_lab.demo.fleet import Fleet, FleetPlan, run_service
+from hetertrain_lab.demo.console_fleet import CHARGING, DemoNodes, signals_file, vehicle_names
+from hetertrain_lab.demo.fleet import FleetPlan, ProcessFleet, run_service
 from hetertrain_lab.demo.interrupts import listen_for_interrupts
 from hetertrain_lab.demo.monitor import await_condition
-from hetertrain_lab.demo.rollouts import Rollouts
+from hetertrain_lab.demo.rollouts import DemoRollouts
 from hetertrain_lab.demo.run import TASKS, DemoSettings
 
 ADMIN = "admin"
@@ -71,11 +71,11 @@ class ConsoleDemo:
     name: str
     password: str
     """Of the admin, new each time."""
-    fleet: Fleet
+    fleet: ProcessFleet
     left_out: str
     """What this machine cannot show, and why; empty: nothing."""
     releases: Iterator[str]
-    """Makes the releases as it is iterated, as ``Rollouts.steps`` describes."""
+    """Makes the releases as it is iterated, as ``DemoRollouts.steps`` describes."""
 
 
 @contextmanager
@@ -106,7 +106,7 @@ def running_console(settings: DemoSettings) -> Iterator[ConsoleDemo]:
             port=cloud.broker_port,
             directory=directory / "fleet",
         )
-        fleet = Fleet(plan)
+        fleet = ProcessFleet(plan)
         ends.callback(fleet.stop, STOP_SECONDS_MAX)
         fleet.start_part("cloud", run_service, Supervisor, cloud, has_children=True)
 
@@ -129,11 +129,11 @@ def running_console(settings: DemoSettings) -> Iterator[ConsoleDemo]:
         keys.add(ADMIN)
         depot_port = free_port() if has_mosquitto else None
         start_driving([signals_file(plan, node) for node in vehicle_names(plan)], ends)
-        vehicles = Members(client, fleet, keys.fleet_key, depot_port).start()
+        vehicles = DemoNodes(client, fleet, keys.fleet_key, depot_port).start()
         fleet.start_part(
             "applications", run_applications, plan.job, plan.task, vehicles, has_children=True
         )
-        releases = Rollouts(Client(client), keys.signer(ADMIN), plan.job).steps()
+        releases = DemoRollouts(Client(client), keys.signer(ADMIN), plan.job).steps()
         left_out = "" if has_mosquitto else WITHOUT_MOSQUITTO
         yield ConsoleDemo(url, ADMIN, password, fleet, left_out, releases)
 

@@ -20,7 +20,7 @@ from hetertrain_core.storage.files import write_whole
 from hetertrain_edge.service import GatewaySettings
 from hetertrain_edge.shard.service import ShardService
 from hetertrain_edge.shard.settings import ShardSettings
-from hetertrain_lab.demo.fleet import Fleet, FleetPlan
+from hetertrain_lab.demo.fleet import FleetPlan, ProcessFleet
 from hetertrain_vehicle.settings import VehicleSettings
 
 CHARGING = "Vehicle.Powertrain.TractionBattery.Charging.IsCharging"
@@ -34,11 +34,11 @@ DEPOT, DEPOT_HOST = "depot-1", "127.0.0.2"
 
 
 @dataclass(frozen=True, slots=True)
-class Members:
+class DemoNodes:
     """Enrols and starts the nodes of both jobs. The ``fleet``'s plan describes one job's nodes."""
 
     client: ControlClient
-    fleet: Fleet
+    fleet: ProcessFleet
     fleet_key: str
     """The fingerprint by which vehicles trust the demo's releases."""
     depot_port: int | None

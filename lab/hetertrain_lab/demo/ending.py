@@ -24,7 +24,7 @@ from hetertrain._cli.table import build_table
 from hetertrain_core.base.text import printable
 from hetertrain_lab.page import Rows
 from hetertrain_lab.reports.live import human_bytes
-from hetertrain_lab.reports.report import POOLED, Report, Run
+from hetertrain_lab.reports.report import POOLED, Run, RunReport
 
 TIE_RATIO = 1.02
 """Errors that are closer than this count as equal."""
@@ -58,7 +58,7 @@ def held_out_of(fleet: Run) -> str:
     return f"{examples:,} held-out examples" if examples else "held-out data"
 
 
-def _sides(report: Report) -> list[Side]:
+def _sides(report: RunReport) -> list[Side]:
     """Return those that have a result, beginning with the fleet. Empty: the fleet has none."""
     (fleet, *baselines), metric = report.runs, report.metric
 
@@ -81,7 +81,7 @@ def _sides(report: Report) -> list[Side]:
     return sides if sides and sides[0].name == fleet.label else []
 
 
-def verdict(report: Report) -> tuple[str, ...]:
+def verdict(report: RunReport) -> tuple[str, ...]:
     """Say whom the fleet lost to and whom it beat, and on what terms. Empty: it is not known."""
     if not report.references or len(sides := _sides(report)) < 2:
         return ()
@@ -102,7 +102,7 @@ def verdict(report: Report) -> tuple[str, ...]:
 
 
 def show_ending(
-    console: Console, report: Report, answers: Rows | None, page: Path, model: Path
+    console: Console, report: RunReport, answers: Rows | None, page: Path, model: Path
 ) -> None:
     """Print the screen. ``answers`` are those of the released model."""
     console.line()
@@ -135,7 +135,7 @@ def show_ending(
         console.print(Text.assemble((f"{label:8}", "bold"), text), soft_wrap=True)
 
 
-def _saved(report: Report) -> str:
+def _saved(report: RunReport) -> str:
     """Say which model the file has, because the table shows the last one."""
     score = (report.best or report).runs[0].final.get(report.metric)
     return "" if score is None else f"  # the best version: {report.metric} {score:.4f}"

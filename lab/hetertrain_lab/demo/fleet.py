@@ -113,7 +113,7 @@ class FleetPlan:
         )
 
 
-class Fleet:
+class ProcessFleet:
     """The running processes of a plan."""
 
     def __init__(self, plan: FleetPlan) -> None:

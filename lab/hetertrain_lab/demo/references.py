@@ -30,7 +30,7 @@ from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.baselines.choice import Chooser
 from hetertrain_lab.baselines.pooled import VERSIONS, Training, candidate_steps, pooled_trainer
 from hetertrain_lab.demo.baseline_workers import count_step, take_workers
-from hetertrain_lab.reports.report import ALONE_OWN, POOLED, Report, evaluation_warnings
+from hetertrain_lab.reports.report import ALONE_OWN, POOLED, RunReport, evaluation_warnings
 from hetertrain_lab.sim.learning.fleet_task import FleetTask, attributed_to
 from hetertrain_vehicle.trainer.trainer import Trainer
 
@@ -40,7 +40,7 @@ GROUPS = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Reference:
+class BaselineModels:
     """The best and the last model of one training run."""
 
     best: list[Result]
@@ -80,15 +80,18 @@ class References:
     """Candidates for the best model, after version 0."""
     on_step: Callable[[], None] = count_step
 
-    def add_to(self, report: Report, found: Mapping[str, Reference]) -> Report:
+    def add_to(self, report: RunReport, found: Mapping[str, BaselineModels]) -> RunReport:
         """Return a report with the references' figures and warnings."""
         last = self._with_figures(report, {name: each.last for name, each in found.items()}, found)
         chosen = {name: each.best for name, each in found.items()}
         return replace(last, best=report.best and self._with_figures(report.best, chosen, found))
 
     def _with_figures(
-        self, report: Report, results: Mapping[str, list[Result]], found: Mapping[str, Reference]
-    ) -> Report:
+        self,
+        report: RunReport,
+        results: Mapping[str, list[Result]],
+        found: Mapping[str, BaselineModels],
+    ) -> RunReport:
         summaries = {name: summarise(each, report.metric) for name, each in results.items()}
         metrics = {name: summary.metrics for name, summary in summaries.items()}
         own = [r for name, each in results.items() for r in each if r.node == name]
@@ -117,7 +120,7 @@ class References:
         console: Console | None,
         interrupted: threading.Event,
         on_progress: Callable[[float], None] = lambda _: None,
-    ) -> dict[str, Reference]:
+    ) -> dict[str, BaselineModels]:
         """Train all references; return them by node, and as ``POOLED``. Empty: interrupted.
         The number of finished ones is shown on ``console``. ``on_progress`` hears the share of all
         steps that is made, times the number of references.
@@ -126,7 +129,7 @@ class References:
             TrainError: a worker process was killed.
         """
         doing = "Training the baselines: each vehicle alone, and pooled"
-        results: dict[str, Reference] = {}
+        results: dict[str, BaselineModels] = {}
         total, steps = len(self.nodes) + 1, self.pooled_steps + self.alone_steps * len(self.nodes)
         count = min(GROUPS, len(self.nodes)) if self.on_nodes else len(self.nodes)
         with (
@@ -152,7 +155,7 @@ class References:
                     return {}
         return dict(sorted(results.items()))
 
-    def measure_here(self, on_progress: Callable[[float], None]) -> dict[str, Reference]:
+    def measure_here(self, on_progress: Callable[[float], None]) -> dict[str, BaselineModels]:
         """Do what ``measure`` does, in this process."""
         share = (len(self.nodes) + 1) / (self.pooled_steps + self.alone_steps * len(self.nodes))
         done = itertools.count(share, share)
@@ -162,7 +165,7 @@ class References:
         except KeyboardInterrupt:
             return {}
 
-    def pooled(self, *, mixes: bool = True) -> dict[str, Reference]:
+    def pooled(self, *, mixes: bool = True) -> dict[str, BaselineModels]:
         """Train one model on all vehicles' data. Unless it ``mixes``, a batch is one vehicle's."""
         fleet, judges = self._load()
         vehicles = judges or [fleet.trainer(node) for node in self.nodes]
@@ -171,7 +174,7 @@ class References:
             found = self._train(fleet, trainer, self.pooled_steps, judges)
         return {POOLED: replace(found, obstacle=obstacle)}
 
-    def alone(self, nodes: Sequence[Node]) -> dict[str, Reference]:
+    def alone(self, nodes: Sequence[Node]) -> dict[str, BaselineModels]:
         """Train a model for each of some vehicles. Its own held-out data selects its best."""
         fleet, vehicles = self._load()
         found = {}
@@ -195,7 +198,7 @@ class References:
         steps: int,
         judges: Sequence[Trainer],
         others: Sequence[Trainer] = (),
-    ) -> Reference:
+    ) -> BaselineModels:
         """Train a model. The ``judges``, or else the cloud, choose its best state, and the
         ``others`` evaluate only that and the last one.
         """
@@ -218,7 +221,7 @@ class References:
         for results, tensors in (best,) if best is last else (best, last):
             write_tensors(trainer.model, tensors)
             results.extend(_on_other(fleet, trainer, each) for each in others)
-        return Reference(best[0], last[0], stopped)
+        return BaselineModels(best[0], last[0], stopped)
 
     def _candidates(self, training: Training, steps: int) -> Iterator[None]:
         """Train, and yield after each evaluation, beginning with that of version 0.

@@ -35,7 +35,7 @@ WAIT_SECONDS_MAX = 900.0
 
 
 @dataclass(frozen=True, slots=True)
-class Rollouts:
+class DemoRollouts:
     """Releases the models of one job, which is named after its task."""
 
     client: Client

@@ -32,7 +32,7 @@ from hetertrain_core.storage.outputs import replacing
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
 from hetertrain_lab.demo.at_work import ask, put_to_work
 from hetertrain_lab.demo.ending import equal_steps, held_out_of, show_ending, verdict
-from hetertrain_lab.demo.fleet import SLOWDOWN_MAX, Fleet, FleetPlan
+from hetertrain_lab.demo.fleet import SLOWDOWN_MAX, FleetPlan, ProcessFleet
 from hetertrain_lab.demo.interrupts import listen_for_interrupts
 from hetertrain_lab.demo.machine import MachineWatch
 from hetertrain_lab.demo.monitor import Monitor
@@ -41,8 +41,8 @@ from hetertrain_lab.page import Rows
 from hetertrain_lab.reports.live import FleetView
 from hetertrain_lab.reports.report import (
     POOLED,
-    Report,
     Run,
+    RunReport,
     check_report_files,
     evaluation_warnings,
     write_report,
@@ -121,7 +121,7 @@ def _run_demo(settings: DemoSettings) -> dict[str, object]:
         runs.append(run_fleet(settings, baseline, machine, console, interrupted))
     lasts = tuple(map(with_last_version, runs, plans, strict=True))
     tensors = read_tensors(build_model(task, None))
-    report = Report(
+    report = RunReport(
         title=f"{settings.task}: {settings.num_vehicles} vehicles, {settings.num_edges} gateways",
         settings={
             "vehicles": settings.num_vehicles,
@@ -176,7 +176,7 @@ def _run_demo(settings: DemoSettings) -> dict[str, object]:
     }
 
 
-def _headlines(report: Report) -> dict[str, float | None]:
+def _headlines(report: RunReport) -> dict[str, float | None]:
     """Return each side's headline metric, by its key in the summary."""
     name, (fleet, *others) = report.metric, report.runs
     return {
@@ -201,8 +201,8 @@ def why_no_result(run: Run, plan: FleetPlan) -> str:
 
 
 def _with_references(
-    report: Report, plan: FleetPlan, console: Console, interrupted: threading.Event
-) -> Report:
+    report: RunReport, plan: FleetPlan, console: Console, interrupted: threading.Event
+) -> RunReport:
     nodes = tuple(map(node_of, plan.vehicles()))
     pooled_steps, alone_steps = equal_steps(report.runs[0])
     references = References(
@@ -250,7 +250,7 @@ def run_fleet(
     with ExitStack() as ends:
         broker = ends.enter_context(EmbeddedBroker(plan.directory / "broker"))
         monitor = ends.enter_context(Monitor(broker.host, broker.port, plan.job))
-        fleet = Fleet(replace(plan, port=broker.port))
+        fleet = ProcessFleet(replace(plan, port=broker.port))
         ends.callback(fleet.stop, cloud_seconds=CLOUD_END_SECONDS)
         fleet.start()
         ends.enter_context(machine.over(plan.directory, fleet.pids))
@@ -299,7 +299,7 @@ def with_last_version(run: Run, plan: FleetPlan) -> Run:
 
 def _watch(
     settings: DemoSettings,
-    fleet: Fleet,
+    fleet: ProcessFleet,
     monitor: Monitor,
     show: Callable[[float], None],
     interrupted: threading.Event,

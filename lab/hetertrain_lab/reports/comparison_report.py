@@ -16,7 +16,7 @@ MARKERS = "osD^v"
 LABEL_LENGTH_MAX = 24
 
 
-class Status(StrEnum):
+class RunStatus(StrEnum):
     """How the run of one value went. Only a value that has ``TRAINED`` can be the best."""
 
     TRAINED = "trained"
@@ -44,11 +44,11 @@ class SizeFigures:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Candidate:
+class ComparedValue:
     """The result of one compared value. A run that ended with an error has no figures."""
 
     value: str
-    status: Status
+    status: RunStatus
     reason: str = ""
     """Why the value cannot be the best, or empty if it can."""
     figure: float | None = None
@@ -64,12 +64,12 @@ class Candidate:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Comparison:
+class ValueComparison:
     """The results of several values of one parameter, in the order that the user gave."""
 
     parameter: str
     headline: Headline = field(default_factory=lambda: Headline("metric", "max"))
-    rows: tuple[Candidate, ...] = ()
+    rows: tuple[ComparedValue, ...] = ()
     is_job_option: bool = False
     subject: str = "The fleet"
     """Whose results the rows are."""
@@ -86,14 +86,14 @@ class Comparison:
     @property
     def has_short_row(self) -> bool:
         """Whether the run of any size is too short."""
-        return any(row.status is Status.TOO_SHORT for row in self.rows)
+        return any(row.status is RunStatus.TOO_SHORT for row in self.rows)
 
     @property
-    def best(self) -> Candidate | None:
+    def best(self) -> ComparedValue | None:
         """The trained value with the best figure, the first of equals, or None if unranked."""
         if self.too_short or self.is_of_sizes:
             return None
-        trained = (row for row in self.rows if row.status is Status.TRAINED)
+        trained = (row for row in self.rows if row.status is RunStatus.TRAINED)
         return max(trained, key=lambda row: self.headline.score(row.figure or 0.0), default=None)
 
     @property
@@ -179,7 +179,7 @@ class Comparison:
         better = "lower" if self.headline.direction == "min" else "higher"
         return f"{self.subject}: {self.headline.name} on held-out data ({better} is better)"
 
-    def _verdict(self, row: Candidate) -> str:
+    def _verdict(self, row: ComparedValue) -> str:
         return "* best" if row is self.best else row.status.value
 
     def _paint(self, axes: Any) -> None:
@@ -195,12 +195,12 @@ class Comparison:
                 marker=MARKERS[index % len(MARKERS)],
                 markersize=4,
                 linewidth=2.8 if row is self.best else 1.4,
-                linestyle="-" if row.status in (Status.TRAINED, Status.TOO_SHORT) else ":",
+                linestyle="-" if row.status in (RunStatus.TRAINED, RunStatus.TOO_SHORT) else ":",
                 # Matplotlib hides a label that begins with an underscore.
                 label=f" {label}: {self._verdict(row)}",
             )
         # A diverged run leaves the frame, so that it does not flatten the others.
-        _fit_axis(axes, [v for r in rows if r.status is not Status.DIVERGED for _, v in r.curve])
+        _fit_axis(axes, [v for r in rows if r.status is not RunStatus.DIVERGED for _, v in r.curve])
         if self.is_of_sizes:
             axes.set_xscale("log")
             axes.xaxis.set_major_formatter("{x:g}")

@@ -14,7 +14,7 @@ from hetertrain_lab.page import Rows, image, section, terminal_table
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class ReportPart:
     """A table of a report, and the sentences below it."""
 
     table: Rows | None
@@ -32,7 +32,7 @@ class Part:
 class Overview:
     """Tables, warnings and plots."""
 
-    parts: Sequence[Part]
+    parts: Sequence[ReportPart]
     warnings: Sequence[str]
     plots: Callable[[], dict[str, bytes]] = dict
     """Draws the PNG images, by their alternative text."""

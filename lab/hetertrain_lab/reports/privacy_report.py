@@ -33,7 +33,7 @@ from hetertrain_lab.page import (
     write_page,
 )
 from hetertrain_lab.reports.live import human_bytes
-from hetertrain_lab.reports.overview import Overview, Part
+from hetertrain_lab.reports.overview import Overview, ReportPart
 from hetertrain_lab.reports.report import (
     draw_training,
     evaluation_warnings,
@@ -60,7 +60,7 @@ NOTES = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class JobOutcome:
     """What one job has reached, and what it has cost."""
 
     label: str
@@ -77,7 +77,7 @@ class Outcome:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PrivateRun(Outcome):
+class PrivateRun(JobOutcome):
     """One private job, whose ``summary`` is that of its last version."""
 
     options: PrivacyOptions
@@ -107,7 +107,7 @@ class PrivacyReport:
     noisy: PrivateRun
     """The best run of the job that was asked for. Without ε, it is also ``without``."""
     without: PrivateRun
-    plain: Outcome | None
+    plain: JobOutcome | None
     """None: the warnings say why there is none."""
     tried: tuple[PrivateRun, ...]
     """The runs from which ``noisy`` was chosen."""
@@ -128,11 +128,11 @@ class PrivacyReport:
         return (self.noisy,) if self.without is self.noisy else (self.noisy, self.without)
 
     @property
-    def outcomes(self) -> tuple[Outcome, ...]:
+    def outcomes(self) -> tuple[JobOutcome, ...]:
         """All jobs that are shown."""
         return self.runs if self.plain is None else (*self.runs, self.plain)
 
-    def value(self, outcome: Outcome | None) -> float | None:
+    def value(self, outcome: JobOutcome | None) -> float | None:
         """Return a job's headline metric, if it has one."""
         return None if outcome is None else outcome.summary.metrics.get(self.headline.name)
 
@@ -267,7 +267,10 @@ def privacy_overview(report: PrivacyReport) -> Overview:
     """Return the results for a terminal or a notebook."""
     note = f"For the job's file:\n\n{report.job_file}\n"
     return Overview(
-        [Part(_outcome(report), (report.traffic, *report.notes)), Part(_tried(report), (note,))],
+        [
+            ReportPart(_outcome(report), (report.traffic, *report.notes)),
+            ReportPart(_tried(report), (note,)),
+        ],
         report.all_warnings(),
         partial(_plots, report),
     )

@@ -41,7 +41,7 @@ from hetertrain_lab.page import (
     write_page,
 )
 from hetertrain_lab.reports.live import human_bytes
-from hetertrain_lab.reports.overview import Overview, Part
+from hetertrain_lab.reports.overview import Overview, ReportPart
 from hetertrain_lab.sim.learning.step_log import TrainingCurves
 
 LEVELS = (0.9, 0.95)
@@ -105,13 +105,13 @@ class Lead:
     notes: tuple[str, ...]
     png: bytes
 
-    def part(self) -> Part:
+    def part(self) -> ReportPart:
         """Return the table and its notes."""
-        return Part(self.table, self.notes)
+        return ReportPart(self.table, self.notes)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Report:
+class RunReport:
     """All that is shown."""
 
     title: str
@@ -140,7 +140,7 @@ class Report:
     """By vehicle, the headline metric of the fleet's model on its own held-out data."""
     advice: tuple[str, ...] = ()
     """What the figures mean, and what to try next."""
-    parts: tuple[Part, ...] = ()
+    parts: tuple[ReportPart, ...] = ()
     training: Mapping[str, TrainingCurves] = field(default_factory=dict)
     """The loss and the learning rate of the fleet, or of each compared value, by label."""
     sample: Run | None = None
@@ -153,7 +153,7 @@ class Report:
     """The references that made fewer steps than planned."""
     held_out: str = ""
     """The one data set that scored every model; empty: each figure names its own basis."""
-    best: Report | None = None
+    best: RunReport | None = None
     """The same figures for the model that the held-out data has chosen of each run and reference,
     in place of its last."""
 
@@ -256,13 +256,13 @@ def replacing_report(directory: Path) -> AbstractContextManager[None]:
     return replacing(directory, REPORT_FILES, _is_of_report)
 
 
-def write_report(report: Report, directory: Path) -> Path:
+def write_report(report: RunReport, directory: Path) -> Path:
     """Write PNG files and ``report.html`` into ``directory``; return the latter's path."""
     with replacing_report(directory):
         return _write_report(report, directory)
 
 
-def _write_report(report: Report, directory: Path) -> Path:
+def _write_report(report: RunReport, directory: Path) -> Path:
     messages = report if report.sample is None else replace(report, runs=(report.sample,))
     fleet = messages.runs[0]
     pictures = _main_plots(report) | {
@@ -326,7 +326,7 @@ def _lead_sections(lead: Lead | None) -> list[str]:
     return [section(lead.table), f"<section>{image(lead.png, lead.table[0])}{notes}</section>"]
 
 
-def _draw_metric(axes: Any, report: Report) -> None:
+def _draw_metric(axes: Any, report: RunReport) -> None:
     figures, shown = report.figures(report.metric), []
     unit, unit_seconds = plot_unit(report.runs[0].seconds)
     for run, colour in zip(report.runs, (BLUE, ORANGE), strict=False):
@@ -354,7 +354,7 @@ def _draw_metric(axes: Any, report: Report) -> None:
     axes.legend(frameon=False, loc="center left", bbox_to_anchor=(1.0, 0.5))
 
 
-def _beside(report: Report, label: str) -> str:
+def _beside(report: RunReport, label: str) -> str:
     """Return the words that put the best model's headline metric beside a last model's."""
     if report.best is None:
         return ""
@@ -373,7 +373,7 @@ def scale_axis(axes: Any, values: list[float]) -> None:
     axes.autoscale(axis="y")
 
 
-def _draw_bytes(axes: Any, report: Report) -> None:
+def _draw_bytes(axes: Any, report: RunReport) -> None:
     sums: dict[str, dict[str, int]] = defaultdict(lambda: defaultdict(int))
     for vehicle in report.runs[0].vehicles:
         sums["up, uncompressed"][vehicle.tier] += vehicle.updates * report.dense_bytes_per_update
@@ -433,38 +433,38 @@ def draw_training(runs: Mapping[str, TrainingCurves], unit: tuple[str, float]) -
     return draw(paint, (8.6, 3.0), columns=2)
 
 
-def overview(report: Report) -> Overview:
+def overview(report: RunReport) -> Overview:
     """Return a trial's results, without its methods and its vehicles."""
     lead = [] if report.lead is None else [report.lead.part()]
     parts = [*lead, outcome_part(report), *report.parts]
     return Overview(parts, _warnings(report), partial(_main_plots, report))
 
 
-def outcome_part(report: Report) -> Part:
+def outcome_part(report: RunReport) -> ReportPart:
     """Return the comparison of the fleet with its baselines, and what it means."""
     counts = tuple(note for part in _by_vehicle(report) for note in part.notes)
-    return Part(_outcome(report), _selection_notes(report) + report.advice + counts)
+    return ReportPart(_outcome(report), _selection_notes(report) + report.advice + counts)
 
 
-def outcome_line(report: Report) -> str:
+def outcome_line(report: RunReport) -> str:
     """Return the headline metric of the fleet and its baselines in one line."""
     figures = report.figures(report.metric).items()
     texts = (f"{name} {format_number(v)}{_beside(report, name)}" for name, (v, _) in figures)
     return f"{report.metric}: {'; '.join(texts)}"
 
 
-def _selection_notes(report: Report) -> tuple[str, ...]:
+def _selection_notes(report: RunReport) -> tuple[str, ...]:
     return () if report.best is None else (SELECTION_NOTE,)
 
 
-def _main_plots(report: Report) -> dict[str, bytes]:
+def _main_plots(report: RunReport) -> dict[str, bytes]:
     plots = {"metric": _metric_plot(report) if report.lead is None else report.lead.png}
     if ends := [each.loss[-1][0] for each in report.training.values() if each.loss]:
         plots["training"] = draw_training(report.training, plot_unit(max(ends)))
     return plots
 
 
-def _metric_plot(report: Report) -> bytes:
+def _metric_plot(report: RunReport) -> bytes:
     return draw(partial(_draw_metric, report=report), (8.6, 3.9))
 
 
@@ -474,7 +474,7 @@ def plot_unit(seconds: float) -> tuple[str, float]:
     return ("hours", HOUR_SECONDS) if is_hours else time_unit(seconds)
 
 
-def _advice(report: Report) -> tuple[str, ...]:
+def _advice(report: RunReport) -> tuple[str, ...]:
     unmixed = (
         f"Each pooled batch comes from one vehicle, because {report.unmixed}. Collected data could "
         "give a better model than this one, above all with BatchNorm."
@@ -482,7 +482,7 @@ def _advice(report: Report) -> tuple[str, ...]:
     return (unmixed,) * bool(report.unmixed) + report.advice
 
 
-def _by_vehicle(report: Report) -> list[Part]:
+def _by_vehicle(report: RunReport) -> list[ReportPart]:
     """Set the fleet's model beside each vehicle's own, beginning with those that gain least."""
     leads = _leads(report) if report.ranks else {}
 
@@ -502,10 +502,10 @@ def _by_vehicle(report: Report) -> list[Part]:
         f"{sum(x > 0 for x in leads.values())} of {len(leads)} vehicles, and is worse on "
         f"{sum(x < 0 for x in leads.values())}."
     )
-    return [Part(table, (note,) * bool(leads))] * bool(rows)
+    return [ReportPart(table, (note,) * bool(leads))] * bool(rows)
 
 
-def _leads(report: Report) -> dict[str, float]:
+def _leads(report: RunReport) -> dict[str, float]:
     """Return by how much the fleet's model beats each vehicle's own, where both have a value."""
     score = report.goal.score
     return {
@@ -515,15 +515,15 @@ def _leads(report: Report) -> dict[str, float]:
     }
 
 
-def _warnings(report: Report) -> list[str]:
+def _warnings(report: RunReport) -> list[str]:
     return [text for text in (*report.warnings, report.slowed_by) if text]
 
 
-def _better(report: Report) -> str:
+def _better(report: RunReport) -> str:
     return f"{'lower' if report.goal.direction == 'min' else 'higher'} is better"
 
 
-def _outcome(report: Report) -> Rows:
+def _outcome(report: RunReport) -> Rows:
     """Compare what was learnt; a row says what the figures above it rest on."""
     rows: list[tuple[str, ...]] = []
     fleet, lines = (report.best or report).runs[0], []  # The last model may lack a value.
@@ -545,7 +545,7 @@ def _outcome(report: Report) -> Rows:
     return title, ("held out", *report.figures(report.metric)), rows
 
 
-def _speed(report: Report) -> Rows:
+def _speed(report: RunReport) -> Rows:
     rows, score = [], report.goal.score
     unit, unit_seconds = plot_unit(report.runs[0].seconds)
     curves = [tuple((at, score(value)) for at, value in run.curve) for run in report.runs]
@@ -571,7 +571,7 @@ def _speed(report: Report) -> Rows:
     return "Training time and traffic", ("", *(run.label for run in report.runs)), rows
 
 
-def _vehicles(report: Report) -> Rows:
+def _vehicles(report: RunReport) -> Rows:
     header = (
         "vehicle",
         "data",

@@ -16,10 +16,10 @@ from hetertrain_lab.reports.report import (
     format_number,
     scale_axis,
 )
-from hetertrain_lab.sim.fleet import Result
+from hetertrain_lab.sim.fleet import SimulationResult
 
 
-def result_rows(result: Result) -> Rows:
+def result_rows(result: SimulationResult) -> Rows:
     """Return the figures of a run as a table."""
     unit, unit_seconds = time_unit(result.seconds)
     rows: list[tuple[str, ...]] = [
@@ -50,7 +50,7 @@ def result_rows(result: Result) -> Rows:
     return title, ("", "value"), rows
 
 
-def _privacy_rows(result: Result) -> list[tuple[str, str]]:
+def _privacy_rows(result: SimulationResult) -> list[tuple[str, str]]:
     if (privacy := result.privacy) is None:
         return []
     return [
@@ -60,7 +60,7 @@ def _privacy_rows(result: Result) -> list[tuple[str, str]]:
     ]
 
 
-def _month_rows(result: Result) -> list[tuple[str, str]]:
+def _month_rows(result: SimulationResult) -> list[tuple[str, str]]:
     if result.seconds < DAY_SECONDS:
         return []
     rows = [("starts", str(sum(usage.starts for usage in result.vehicles.values())))]
@@ -71,7 +71,7 @@ def _month_rows(result: Result) -> list[tuple[str, str]]:
     return rows
 
 
-def write_simulation_page(path: Path, result: Result) -> None:
+def write_simulation_page(path: Path, result: SimulationResult) -> None:
     """Write the run's page: the metric over virtual time, how late updates were, the figures."""
     title = f"Simulation of {result.scenario}"
     subtitle = f"{result.policy}, seed {result.seed}; the clock is virtual"
@@ -85,7 +85,7 @@ def write_simulation_page(path: Path, result: Result) -> None:
     write_page(path, title, parts)
 
 
-def _draw_metric(axes: Any, result: Result) -> None:
+def _draw_metric(axes: Any, result: SimulationResult) -> None:
     assert result.headline is not None, "a curve has a headline"
     unit, unit_seconds = time_unit(result.seconds)
     points = [(seconds / unit_seconds, value) for seconds, value in result.curve()]

@@ -12,7 +12,13 @@ from functools import cache
 from math import inf
 from pathlib import Path
 
-from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, Schedule, Trip, plan_trips
+from hetertrain_cloud.forecast.schedule import (
+    DAY_SECONDS,
+    MONTH_DAYS,
+    IgnitionSpan,
+    UsageSchedule,
+    plan_trips,
+)
 from hetertrain_cloud.store.checkpoints import BEST, kept_versions
 from hetertrain_core.base.errors import HetertrainError, SettingsError, TaskError, TrainError
 from hetertrain_core.evaluation.evaluation import Headline
@@ -22,11 +28,11 @@ from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_core.protocol.private import PRIVATE
 from hetertrain_lab.sim.ignition import Ignition
 from hetertrain_lab.sim.invariants import ViolationError
-from hetertrain_lab.sim.processes import GatewayProcess, Process, Usage, Vehicle, between
+from hetertrain_lab.sim.processes import GatewayProcess, Process, Vehicle, VehicleUsage, between
 from hetertrain_lab.sim.processes.cloud import Cloud
 from hetertrain_lab.sim.scenario import NodePlan, Scenario, plan_gateways, plan_vehicles
 from hetertrain_lab.sim.trip_table import TripTable
-from hetertrain_lab.sim.world import Evaluation, World
+from hetertrain_lab.sim.world import VersionMetrics, World
 
 CALM_SECONDS = 60.0
 """At the end all troubles stop this long; then everything accepted must have been counted."""
@@ -50,8 +56,8 @@ class PrivacyResult:
 
 
 @dataclass(frozen=True, slots=True)
-class Tally:
-    """The cloud's part of a ``Result``."""
+class CloudTally:
+    """The cloud's part of a ``SimulationResult``."""
 
     checkpoint: Checkpoint
     lags: Mapping[int, int]
@@ -71,7 +77,7 @@ class Totals:
 
 
 @dataclass(slots=True, kw_only=True)
-class Result:
+class SimulationResult:
     """What a simulation came to."""
 
     scenario: str
@@ -92,21 +98,21 @@ class Result:
     event_digest: str
     reached_at: float | None
     """When the target was reached; None: never, or there is none."""
-    evaluations: list[Evaluation]
+    evaluations: list[VersionMetrics]
     """Those in which the headline metric has a value."""
     headline: Headline | None = None
-    best: Evaluation | None = None
+    best: VersionMetrics | None = None
     """The version that a job would release."""
-    last: Evaluation | None = None
+    last: VersionMetrics | None = None
     """The newest evaluation, with or without a value."""
-    vehicles: dict[str, Usage] = field(default_factory=dict)
+    vehicles: dict[str, VehicleUsage] = field(default_factory=dict)
     bytes_written: int | None = None
     """By all vehicles to their disks; None: not measured."""
     privacy: PrivacyResult | None = None
     """None: the job is plain."""
     timeline: list[Totals] = field(default_factory=list)
     """For each hour, or more often in a run of less than a day, and for the end."""
-    cloud_evaluations: list[Evaluation] = field(default_factory=list)
+    cloud_evaluations: list[VersionMetrics] = field(default_factory=list)
     """What the job has received with ``learning.evaluates_in_cloud``."""
     job_best_version: int | None = None
     """The best by the job's own evaluation, in the cloud or on nodes; None: it has stored none."""
@@ -130,7 +136,7 @@ class Result:
         return sum(last) / len(last)
 
 
-def _last_online(schedule: Schedule, count: int, seed: str) -> list[float]:
+def _last_online(schedule: UsageSchedule, count: int, seed: str) -> list[float]:
     """Return when each vehicle last had a link in the week before the run, in negative seconds."""
     week, usual = RECIPE.schedule.fleet_seconds, schedule.model_copy(update={"parked_share": 0.0})
     return [
@@ -171,11 +177,11 @@ class Fleet[C: Cloud, V: Vehicle](World):
         """Return the job's aggregator."""
 
     @abstractmethod
-    def _make_vehicle(self, plan: NodePlan, index: int, trips: list[Trip] | None) -> V:
+    def _make_vehicle(self, plan: NodePlan, index: int, trips: list[IgnitionSpan] | None) -> V:
         """Return a vehicle; ``trips`` None: it is always on."""
 
     @abstractmethod
-    def _tally(self) -> Tally:
+    def _tally(self) -> CloudTally:
         """Return what the cloud has made, at the end."""
 
     @abstractmethod
@@ -187,7 +193,7 @@ class Fleet[C: Cloud, V: Vehicle](World):
 
     def _make_vehicles(self, plans: list[NodePlan]) -> list[V]:
         scenario = self.scenario
-        trips: list[list[Trip] | None] = []
+        trips: list[list[IgnitionSpan] | None] = []
         read, seen_at = cache(TripTable), list[float]()
         for number, group in enumerate(scenario.vehicles):
             seed = f"{self.seed} {number}"
@@ -213,7 +219,7 @@ class Fleet[C: Cloud, V: Vehicle](World):
         """All processes."""
         return (self.cloud, *self.gateways, *self.vehicles)
 
-    def run(self) -> Result:
+    def run(self) -> SimulationResult:
         """Run to the end of the scenario.
 
         Raises:
@@ -338,11 +344,11 @@ class Fleet[C: Cloud, V: Vehicle](World):
             pass
         self._check_settled(calm_at)
 
-    def _result(self, reached_at: float | None) -> Result:
+    def _result(self, reached_at: float | None) -> SimulationResult:
         tally = self._tally()
         usages = {vehicle.name: vehicle.usage() for vehicle in self.vehicles}
         best = max(kept_versions(self.cloud.directory / BEST), default=None)
-        return Result(
+        return SimulationResult(
             scenario=self.scenario.name,
             policy=self.scenario.policy if tally.privacy is None else PRIVATE,
             seed=self.seed,

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from hetertrain_cloud.forecast.schedule import Trip
+from hetertrain_cloud.forecast.schedule import IgnitionSpan
 from hetertrain_lab.sim.learning.trainers import Learner
 from hetertrain_lab.sim.network import WILL_SECONDS, VirtualLink
 from hetertrain_lab.sim.processes import Vehicle, VehicleProcess, mark_power_cut, new_uplink
@@ -21,7 +21,9 @@ from hetertrain_lab.sim.world import World
 class Ignition(Vehicle):
     """What an ignition schedule changes of a vehicle, in a job of any kind."""
 
-    def __init__(self, fleet: World, plan: NodePlan, index: int, trips: Sequence[Trip]) -> None:
+    def __init__(
+        self, fleet: World, plan: NodePlan, index: int, trips: Sequence[IgnitionSpan]
+    ) -> None:
         super().__init__(fleet, plan, index)
         fleet.enrolled.append(self.name)
         self.trips = trips

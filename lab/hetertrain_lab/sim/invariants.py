@@ -18,7 +18,7 @@ import numpy as np
 from hetertrain_cloud.aggregator.merge.aggregator import Aggregator
 from hetertrain_core import codec
 from hetertrain_core.aggregation.bound import Start, first_statistics
-from hetertrain_core.aggregation.momentum import Block
+from hetertrain_core.aggregation.momentum import MatrixBlock
 from hetertrain_core.aggregation.relay import read_partial
 from hetertrain_core.aggregation.server_step import ServerOptimizer
 from hetertrain_core.aggregation.statistics import FleetStatistics
@@ -49,7 +49,7 @@ class ViolationError(HetertrainError):
 
 
 @dataclass(slots=True)
-class Ledger:
+class UpdateLedger:
     """Every update from its outbox on, and a serial repetition of every version."""
 
     policy: SyncPolicy
@@ -61,7 +61,7 @@ class Ledger:
     is_exact: bool = True
     """Gateways pass sums on as they are; else a version cannot be repeated from its updates."""
     strategy: StrategyConfig = FEDAVG
-    blocks: tuple[Block, ...] | None = None
+    blocks: tuple[MatrixBlock, ...] | None = None
     recipe: Recipe = RECIPE
     layers: tuple[Layer, ...] = field(default=(), kw_only=True)
     begins: Start = field(default=Start.RANDOM, kw_only=True)

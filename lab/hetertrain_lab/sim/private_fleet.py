@@ -12,15 +12,15 @@ from time import process_time
 
 import numpy as np
 
-from hetertrain_cloud.forecast.schedule import DAY_SECONDS, Schedule, plan_trips
-from hetertrain_cloud.key_holder.holder import KeyHolder, Limits
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, UsageSchedule, plan_trips
+from hetertrain_cloud.key_holder.holder import KeyHolder, PlanLimits
 from hetertrain_cloud.key_holder.interface import open_batch
 from hetertrain_cloud.key_holder.noise import Noise
 from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions
 from hetertrain_core.base.errors import TrainError
 from hetertrain_core.learning.layout import Vector
 from hetertrain_core.privacy.learning import step_bound
-from hetertrain_core.privacy.plan import Plan
+from hetertrain_core.privacy.plan import PrivacyPlan
 from hetertrain_core.privacy.reports import WORD, Report
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_core.storage.ledger import MemoryLedger
@@ -79,7 +79,9 @@ class PrivateFleet:
         """
         options, layout = self.options, self.task.layout
         assert options.vehicles is not None, "the fleet has a size"
-        holder = KeyHolder(MemoryLedger(), Limits(batch_min=options.batch_min), noise=self.noise)
+        holder = KeyHolder(
+            MemoryLedger(), PlanLimits(batch_min=options.batch_min), noise=self.noise
+        )
         plan = holder.make_plan(options.terms(JOB, layout))
         step = options.step(plan.terms, layout, self.server_rate)
         budgets = [PrivacyBudget(MemoryLedger(), f"v{i}") for i in range(options.vehicles)]
@@ -127,7 +129,7 @@ class PrivateFleet:
     def _drivers(self, vehicles: int) -> Iterator[tuple[float, int]]:
         """Yield the day and the vehicle at the start and the end of each trip, in order."""
         for day in count():
-            trips = plan_trips(Schedule(), vehicles, DAY_SECONDS, f"{self.seed} {day}")
+            trips = plan_trips(UsageSchedule(), vehicles, DAY_SECONDS, f"{self.seed} {day}")
             yield from sorted(
                 (day + at / DAY_SECONDS, vehicle)
                 for vehicle, own in enumerate(trips)
@@ -154,7 +156,7 @@ class PrivateFleet:
         self.num_failed += failure is not None
         return delta
 
-    def _report(self, plan: Plan, budget: PrivacyBudget, delta: Vector) -> Report:
+    def _report(self, plan: PrivacyPlan, budget: PrivacyBudget, delta: Vector) -> Report:
         began = process_time()
         report = budget.report(plan, plan.terms.scope, delta)
         budget.settle(plan.digest, report.envelope.number)

@@ -12,7 +12,7 @@ from hetertrain_cloud.text.refusal_help import explanation
 from hetertrain_core import codec
 from hetertrain_core.learning.layout import ParameterLayout, Role
 from hetertrain_core.protocol.frames import carries, unpack_as
-from hetertrain_core.protocol.messages import Outcome, Reason, Update, Verdict
+from hetertrain_core.protocol.messages import Reason, Update, UpdateOutcome, Verdict
 from hetertrain_lab.sim.simulator import SimulatedFleet
 
 NAMES_SHOWN = 3
@@ -65,7 +65,7 @@ class Refusals:
         for reason, count in self.counts.items():
             found, meaning = self.by_reason[reason], explanation(reason)
             worst = found.worst
-            is_resent = worst is not None and worst.outcome is Outcome.REJECTED
+            is_resent = worst is not None and worst.outcome is UpdateOutcome.REJECTED
             if meaning.is_usual or (is_resent and count <= RESENT_SHARE_MAX * total):
                 continue
             whose = _listed([name for name, _ in found.nodes.most_common()])

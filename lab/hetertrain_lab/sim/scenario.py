@@ -17,7 +17,7 @@ from typing import Annotated, Any, Self, get_args
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError, model_validator
 
 from hetertrain._task import Node
-from hetertrain_cloud.forecast.schedule import DAY_SECONDS, DAYS_MAX, Schedule
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, DAYS_MAX, UsageSchedule
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions
 from hetertrain_core.base.config import read_toml
@@ -26,7 +26,7 @@ from hetertrain_core.base.text import printable, suggestion
 from hetertrain_core.learning.policy import SYNC_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain_core.learning.recipe import RECIPE, Recipe
 from hetertrain_core.learning.tiers import TIERS, Tier
-from hetertrain_edge.updates.forwarding import Form
+from hetertrain_edge.updates.forwarding import PartialForm
 from hetertrain_edge.updates.local_versions import AFTER_SECONDS
 from hetertrain_lab.sim.network import LinkShape
 
@@ -75,7 +75,7 @@ class Troubles(_Part):
     """How long the disk takes for a commit; None: no time."""
 
 
-class Group(Troubles):
+class NodeGroup(Troubles):
     """Nodes of one kind."""
 
     count: Annotated[int, Field(ge=0, le=GROUP_MAX)]
@@ -86,7 +86,7 @@ class Group(Troubles):
     reordering: Share = 0.0
 
 
-class Vehicles(Group):
+class VehicleGroup(NodeGroup):
     """Nodes that train."""
 
     step_seconds: Range = (0.05, 0.05)
@@ -99,7 +99,7 @@ class Vehicles(Group):
     """Nodes join at random within this time, not all at the start."""
     roam_seconds: Positive | None = None
     """The mean time until a vehicle goes over to another gateway's cell; None: it stays."""
-    schedule: Schedule | None = None
+    schedule: UsageSchedule | None = None
     """When their ignition is on; None: always, or during ``trips``."""
     trips: Path | None = None
     """A table of recorded trips (``trip_table``), relative to the scenario's file."""
@@ -130,7 +130,7 @@ class Vehicles(Group):
         return self
 
 
-class Gateways(Group):
+class GatewayGroup(NodeGroup):
     """Nodes that merge a cell's updates. Their outages are of both links; these of the one to the
     cloud alone, while the cell's goes on.
     """
@@ -141,7 +141,7 @@ class Gateways(Group):
     local_after_seconds: Annotated[float, Field(ge=0)] | None = AFTER_SECONDS
     """How long the cloud must be out of reach until a gateway makes versions for its cell; None:
     it never does. Unless this is set, it does so only if the cloud merges the job's chains."""
-    forward: Form = Form.EXACT
+    forward: PartialForm = PartialForm.EXACT
     """How partials go up."""
     inbox_bytes_max: Annotated[int, Field(ge=1)] = 1 << 30
     """What a gateway holds that the cloud has not settled."""
@@ -281,8 +281,8 @@ class Scenario(_Part):
     each is in its link's tier from the start, for good."""
     installed: bool = False
     """Vehicles come with version 0; else they wait for it to arrive."""
-    vehicles: tuple[Vehicles, ...]
-    gateways: Gateways = Gateways(count=0)
+    vehicles: tuple[VehicleGroup, ...]
+    gateways: GatewayGroup = GatewayGroup(count=0)
     cloud: Troubles = Troubles()
     broker: Troubles = Troubles()
     key_holder: KeyHolderTroubles = KeyHolderTroubles()
@@ -485,7 +485,7 @@ def _spread(bounds: Range, index: int, count: int) -> float:
     return least if count < 2 else least * (most / least) ** (index / (count - 1))
 
 
-def _shape(group: Group, index: int) -> LinkShape:
+def _shape(group: NodeGroup, index: int) -> LinkShape:
     return LinkShape(
         rate_bits_per_second=_spread(group.rate_bits_per_second, index, group.count),
         latency_seconds=group.latency_seconds,
@@ -495,7 +495,7 @@ def _shape(group: Group, index: int) -> LinkShape:
     )
 
 
-def _tier_of(scenario: Scenario, group: Group, index: int) -> str:
+def _tier_of(scenario: Scenario, group: NodeGroup, index: int) -> str:
     """Return the fastest tier that the link can keep up with, or the slowest."""
     rate = _spread(group.rate_bits_per_second, index, group.count)
     slowest_first = list(scenario.tiers(1.0).values())

@@ -12,17 +12,17 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from hetertrain_cloud.forecast.schedule import Trip
+from hetertrain_cloud.forecast.schedule import IgnitionSpan
 from hetertrain_core.learning.recipe import RECIPE, Recipe
 from hetertrain_core.protocol import topics
-from hetertrain_lab.sim.fleet import CALM_SECONDS, Fleet, Result, Tally
+from hetertrain_lab.sim.fleet import CALM_SECONDS, CloudTally, Fleet, SimulationResult
 from hetertrain_lab.sim.ignition import ScheduledVehicle
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.private.fleet import SimulatedPrivateFleet
 from hetertrain_lab.sim.processes import CLOUD_SHAPE, CloudProcess, VehicleProcess
 from hetertrain_lab.sim.scenario import NodePlan, Scenario
 from hetertrain_lab.sim.world import PlainWorld
-from hetertrain_vehicle.worker.states import State
+from hetertrain_vehicle.worker.states import WorkerState
 
 
 class SimulatedFleet(Fleet[CloudProcess, VehicleProcess], PlainWorld):
@@ -31,7 +31,9 @@ class SimulatedFleet(Fleet[CloudProcess, VehicleProcess], PlainWorld):
     def _make_cloud(self) -> CloudProcess:
         return CloudProcess(self, topics.CLOUD_CELL, CLOUD_SHAPE, self.scenario.cloud)
 
-    def _make_vehicle(self, plan: NodePlan, index: int, trips: list[Trip] | None) -> VehicleProcess:
+    def _make_vehicle(
+        self, plan: NodePlan, index: int, trips: list[IgnitionSpan] | None
+    ) -> VehicleProcess:
         if trips is None:
             return VehicleProcess(self, plan, index)
         return ScheduledVehicle(self, plan, index, trips)
@@ -40,9 +42,9 @@ class SimulatedFleet(Fleet[CloudProcess, VehicleProcess], PlainWorld):
         super()._evaluate_last()
         self.cloud.finish_evaluation()
 
-    def _tally(self) -> Tally:
+    def _tally(self) -> CloudTally:
         driver = self.cloud.driver
-        return Tally(driver.machine.checkpoint, driver.updates_by_lag, driver.cell.refused)
+        return CloudTally(driver.machine.checkpoint, driver.updates_by_lag, driver.cell.refused)
 
     def _check_settled(self, calm_at: float) -> None:
         machine = self.cloud.driver.machine
@@ -57,7 +59,7 @@ class SimulatedFleet(Fleet[CloudProcess, VehicleProcess], PlainWorld):
             v.name
             for v in self.vehicles
             if v.is_up or self.garage is None
-            if v.driver.worker.state is State.JOINING and not v.driver.participation.is_idle
+            if v.driver.worker.state is WorkerState.JOINING and not v.driver.participation.is_idle
         ]
         if idle:
             raise ViolationError(
@@ -75,7 +77,7 @@ def simulate(
     is_checked: bool = True,
     on_progress: Callable[[float], None] | None = None,
     recipe: Recipe = RECIPE,
-) -> Result:
+) -> SimulationResult:
     """Run a scenario with a seed, its state in memory where the machine has a file system there.
 
     Raises:

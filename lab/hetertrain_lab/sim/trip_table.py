@@ -1,6 +1,6 @@
 """A fleet's trips from a table of recorded ones.
 
-This is no part of ``Schedule``, which the cloud uses too: only a scenario may name a file.
+This is no part of ``UsageSchedule``, which the cloud uses too: only a scenario may name a file.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 
 from hetertrain._data.csv_file.cells import MISSING
 from hetertrain._data.tables import Row, iter_data_rows
-from hetertrain_cloud.forecast.schedule import DAY_SECONDS, DAYS_MAX, STOP_SECONDS_MIN, Trip
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, DAYS_MAX, STOP_SECONDS_MIN, IgnitionSpan
 from hetertrain_core.base.errors import ColumnError, TableError
 
 WEEK_DAYS = 7
@@ -50,7 +50,9 @@ class TripTable:
             raise TableError(f"{path} spans more than {DAYS_MAX} days: is 'start_s' in seconds?")
         self._vehicles = sorted(map(sorted, found.values()), key=lambda own: (-len(own), own))
 
-    def deal(self, count: int, first_day: int, seconds: float, seed: str) -> list[list[Trip]]:
+    def deal(
+        self, count: int, first_day: int, seconds: float, seed: str
+    ) -> list[list[IgnitionSpan]]:
         """Return the next ``count`` vehicles' trips, for ``seconds`` from the table's
         ``first_day``. Those with the most trips come first.
 
@@ -104,12 +106,12 @@ def _number(row: Row, name: str) -> float:
         raise TableError(f"{where}{column}{problem.partition(':')[0]}: {advice}") from error
 
 
-def _joined(spans: Iterable[tuple[float, float]]) -> list[Trip]:
+def _joined(spans: Iterable[tuple[float, float]]) -> list[IgnitionSpan]:
     """Make trips of sorted starts and lengths; those without a real stop between are one."""
-    trips: list[Trip] = []
+    trips: list[IgnitionSpan] = []
     for start, seconds in spans:
         if trips and start < (last := trips[-1]).end + STOP_SECONDS_MIN:
-            trips[-1] = Trip(last.start, max(last.end, start + seconds), last.start)
+            trips[-1] = IgnitionSpan(last.start, max(last.end, start + seconds), last.start)
         else:
-            trips.append(Trip(start, start + seconds, start))
+            trips.append(IgnitionSpan(start, start + seconds, start))
     return trips

@@ -27,12 +27,12 @@ from hetertrain_core.learning.policy import JobConfig
 from hetertrain_core.learning.recipe import RECIPE, Recipe
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.frames import unpack, unpack_as
-from hetertrain_core.protocol.messages import Outcome, Update, Verdict
+from hetertrain_core.protocol.messages import Update, UpdateOutcome, Verdict
 from hetertrain_core.protocol.model import Checkpoint, Model
-from hetertrain_edge.updates.forwarding import Form
+from hetertrain_edge.updates.forwarding import PartialForm
 from hetertrain_lab.sim.garage import Garage
-from hetertrain_lab.sim.invariants import Key, Ledger, ViolationError
-from hetertrain_lab.sim.learning.fleet_task import Selection
+from hetertrain_lab.sim.invariants import Key, UpdateLedger, ViolationError
+from hetertrain_lab.sim.learning.fleet_task import BestModelChoice
 from hetertrain_lab.sim.learning.trainers import Lesson
 from hetertrain_lab.sim.network import Clock, VirtualBroker
 from hetertrain_lab.sim.scenario import Scenario, plan_gateways
@@ -45,7 +45,7 @@ _MILLISECONDS = 1_700_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class Evaluation:
+class VersionMetrics:
     """The metrics of a version, and when it was made."""
 
     seconds: float
@@ -74,7 +74,7 @@ class World(ABC):
         self.num_crashes = 0
         self.num_disks_lost = 0
         self.num_steps = 0
-        self.evaluations: list[Evaluation] = []
+        self.evaluations: list[VersionMetrics] = []
         self.on_version: Callable[[Checkpoint], None] = lambda _version: None
         """Hears each version as it was made, not averaged."""
         self.write_meter = WriteMeter() if scenario.has_schedule else None
@@ -92,14 +92,14 @@ class World(ABC):
         """None: parked vehicles stay in memory."""
         self.made_at = {0: 0.0}
         """When each version was made."""
-        self.cloud_evaluations: list[Evaluation] = []
+        self.cloud_evaluations: list[VersionMetrics] = []
         task = self.lesson.task
         if task is not None and (options.headline_metric or options.headline_direction):
             self.options = options.with_headline(task.headline_metric, task.headline_direction)
-        self._selection = Selection(task, options=options)
+        self._selection = BestModelChoice(task, options=options)
         self._newest = self.initial
-        self._best: Evaluation | None = None
-        self._last: Evaluation | None = None
+        self._best: VersionMetrics | None = None
+        self._last: VersionMetrics | None = None
         self.last_results: list[NodeResult] = []
         """What each node has measured of the last version that was evaluated."""
         scale = 1.0
@@ -197,7 +197,7 @@ class World(ABC):
             return
         is_best, headline = self._selection.offer(results), self._selection.headline
         summary = summarise(results, None if headline is None else headline.name)
-        self._last = Evaluation(now, checkpoint.version, summary.metrics, summary)
+        self._last = VersionMetrics(now, checkpoint.version, summary.metrics, summary)
         self.last_results = results
         if headline is not None and headline.name in summary.figures:
             self.evaluations.append(self._last)
@@ -222,8 +222,8 @@ class PlainWorld(World):
         """When the cloud's open version got its first update."""
         self._is_orphaned = False
         may_restart = scenario.cloud.disk_loss > 0
-        is_exact = scenario.gateways.forward is not Form.ENCODED
-        self.ledger = Ledger(
+        is_exact = scenario.gateways.forward is not PartialForm.ENCODED
+        self.ledger = UpdateLedger(
             self.policy,
             self.weights,
             self.initial,
@@ -320,8 +320,8 @@ class PlainWorld(World):
         message = unpack(frame)
         if isinstance(message, Verdict) and client_id.startswith("vehicle"):
             key = (message.node, message.seq)
-            if message.outcome == Outcome.REJECTED:
+            if message.outcome == UpdateOutcome.REJECTED:
                 # What is refused may be sent again.
                 self.ledger.steps_unsent[message.node] += self.ledger.steps[key]
-            if message.outcome in (Outcome.MERGED, Outcome.DUPLICATE):
+            if message.outcome in (UpdateOutcome.MERGED, UpdateOutcome.DUPLICATE):
                 self.ledger.acknowledged.setdefault(key, self.clock.now)

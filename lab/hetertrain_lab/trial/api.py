@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from pandas import DataFrame
 
     from hetertrain._task import Task
-    from hetertrain_lab.reports.overview import Part
+    from hetertrain_lab.reports.overview import ReportPart
 
 
 def try_task(
@@ -181,7 +181,7 @@ def try_task(
     return result
 
 
-def _print(part: Part) -> None:
+def _print(part: ReportPart) -> None:
     from hetertrain._cli.table import stdout_console
 
     stdout_console().print(part.terminal())

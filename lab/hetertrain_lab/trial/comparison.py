@@ -14,7 +14,12 @@ from hetertrain._task import Task, find_task, make_task
 from hetertrain_core.base.errors import SettingsError, TaskError, TrainError
 from hetertrain_core.base.text import duration, many
 from hetertrain_core.protocol.messages import Reason
-from hetertrain_lab.reports.comparison_report import Candidate, Comparison, SizeFigures, Status
+from hetertrain_lab.reports.comparison_report import (
+    ComparedValue,
+    RunStatus,
+    SizeFigures,
+    ValueComparison,
+)
 from hetertrain_lab.reports.report import format_number
 from hetertrain_lab.trial.analysis.duration import measure_duration
 from hetertrain_lab.trial.analysis.forecast import costs_of
@@ -45,7 +50,7 @@ class Chosen:
     fleet: FleetRun
     """The run of the fleet that was asked for, or else ``sample``."""
     sizing: Sizing
-    comparison: Comparison | None = None
+    comparison: ValueComparison | None = None
 
 
 def with_compared_option(settings: TrialSettings) -> TrialSettings:
@@ -130,7 +135,7 @@ def compare_values(
     Raises:
         TaskError, TrainError: no value has trained.
     """
-    name, rows = settings.compare.removeprefix(JOB), dict[str, Candidate]()
+    name, rows = settings.compare.removeprefix(JOB), dict[str, ComparedValue]()
     probes, samples, runs = dict[str, Probe](), dict[str, FleetRun](), dict[str, FleetRun]()
     for given in settings.compare_values:
         with _failure_as_row(str(given), rows):
@@ -144,7 +149,7 @@ def compare_values(
     for value, run in samples.items():
         with _failure_as_row(value, rows):
             runs[value] = sizing.simulate(run, f"with {name}={value}") if sizing else run
-    comparison = Comparison(parameter=name, is_job_option=name != settings.compare)
+    comparison = ValueComparison(parameter=name, is_job_option=name != settings.compare)
     if runs:
         standard = max(runs.values(), key=lambda run: len(run.evaluated_nodes))
         rows |= {value: _candidate(value, run, standard) for value, run in runs.items()}
@@ -156,11 +161,11 @@ def compare_values(
     return Chosen(sample, runs[comparison.shown], sizing or Sizing(sample.size), comparison)
 
 
-def _ranked(comparison: Comparison, runs: dict[str, FleetRun]) -> Comparison:
+def _ranked(comparison: ValueComparison, runs: dict[str, FleetRun]) -> ValueComparison:
     """Choose the value to show, and withhold the ranking if the runs are too short for one."""
-    trained = [row.value for row in comparison.rows if row.status is Status.TRAINED]
+    trained = [row.value for row in comparison.rows if row.status is RunStatus.TRAINED]
     if comparison.best is None:
-        has_run = any(row.status is not Status.FAILED for row in comparison.rows)
+        has_run = any(row.status is not RunStatus.FAILED for row in comparison.rows)
         short = next(filter(None, (run.too_short for run in runs.values())), "")
         raise (TrainError if has_run else TaskError)(
             f"training failed with every value: {'; '.join(comparison.reasons)}"
@@ -181,21 +186,21 @@ def _catches_up(run: FleetRun, leader: FleetRun) -> bool:
 
 def compare_sizes(sample: FleetRun, sizes: Sequence[int]) -> Chosen:
     """Simulate a fleet of each size on one sample, and choose the largest that has a result."""
-    rows, runs = dict[str, Candidate](), dict[int, FleetRun]()
+    rows, runs = dict[str, ComparedValue](), dict[int, FleetRun]()
     for size in sizes:
         sizing, value = plan_size([sample], size), str(size)
-        rows[value] = Candidate(value=value, status=Status.UNKNOWN, reason=sizing.obstacle)
+        rows[value] = ComparedValue(value=value, status=RunStatus.UNKNOWN, reason=sizing.obstacle)
         if not sizing.obstacle:
             with _failure_as_row(value, rows):
                 run = runs[size] = sizing.simulate(sample)
                 rows[value] = _candidate(value, run, sample)
                 if run.too_short:
                     rows[value] = replace(
-                        rows[value], status=Status.TOO_SHORT, reason=run.too_short
+                        rows[value], status=RunStatus.TOO_SHORT, reason=run.too_short
                     )
         rows[value] = replace(rows[value], size=_size_figures(sample, size, runs.get(size)))
     fleet = runs[max(runs)] if runs else sample
-    comparison = Comparison(
+    comparison = ValueComparison(
         parameter="vehicles",
         is_job_option=True,
         headline=sample.headline,
@@ -224,23 +229,23 @@ def _size_figures(sample: FleetRun, size: int, run: FleetRun | None) -> SizeFigu
 
 
 @contextmanager
-def _failure_as_row(value: str, rows: dict[str, Candidate]) -> Iterator[None]:
+def _failure_as_row(value: str, rows: dict[str, ComparedValue]) -> Iterator[None]:
     try:
         yield
     except (TaskError, TrainError) as error:
         # A trainer gives this advice only for a loss or a tensor that is not finite.
         is_not_finite = isinstance(error, TrainError) and "lower the learning rate" in str(error)
-        status = Status.DIVERGED if is_not_finite else Status.FAILED
-        rows[value] = Candidate(value=value, status=status, reason=str(error))
+        status = RunStatus.DIVERGED if is_not_finite else RunStatus.FAILED
+        rows[value] = ComparedValue(value=value, status=status, reason=str(error))
 
 
-def _candidate(value: str, run: FleetRun, standard: FleetRun) -> Candidate:
+def _candidate(value: str, run: FleetRun, standard: FleetRun) -> ComparedValue:
     name = standard.headline.name
     if (run.headline.name, run.headline.direction) != (name, standard.headline.direction):
         reason = f"its headline metric differs: {run.headline.name} ({run.headline.direction})"
-        return Candidate(value=value, status=Status.INCOMPARABLE, reason=reason)
+        return ComparedValue(value=value, status=RunStatus.INCOMPARABLE, reason=reason)
     status, reason = _judge(run, standard)
-    return Candidate(
+    return ComparedValue(
         value=value,
         status=status,
         reason=reason,
@@ -254,26 +259,29 @@ def _candidate(value: str, run: FleetRun, standard: FleetRun) -> Candidate:
     )
 
 
-def _judge(run: FleetRun, standard: FleetRun) -> tuple[Status, str]:
+def _judge(run: FleetRun, standard: FleetRun) -> tuple[RunStatus, str]:
     """Decide whether a run may count as the best, and say why if it may not."""
     name, score, updates = run.headline.name, run.headline.score, run.updates
     num_wild = sum(updates.refused.get(each, 0) for each in (Reason.TOO_LARGE, Reason.NON_FINITE))
     if num_wild > REFUSED_SHARE_MAX * updates.num_sent:
-        return Status.DIVERGED, f"{num_wild} of {updates.num_sent} updates were far too large"
+        return RunStatus.DIVERGED, f"{num_wild} of {updates.num_sent} updates were far too large"
     if (
         name not in run.last.metrics
         or run.last.summary.num_problems > run.best.summary.num_problems
     ):
-        return Status.DIVERGED, f"the last version has no {name} on vehicles that had one before"
+        return RunStatus.DIVERGED, f"the last version has no {name} on vehicles that had one before"
     first, best, last = (e.metrics[name] for e in (run.result.evaluations[0], run.best, run.last))
     if has_diverged(score(first), score(best), score(last)):
-        return Status.DIVERGED, f"{name} went from {format_number(best)} to {format_number(last)}"
+        return (
+            RunStatus.DIVERGED,
+            f"{name} went from {format_number(best)} to {format_number(last)}",
+        )
     if missing := standard.evaluated_nodes - run.evaluated_nodes:
         count = len(standard.evaluated_nodes)
-        return Status.INCOMPARABLE, f"its {name} leaves out {len(missing)} of {count} vehicles"
+        return RunStatus.INCOMPARABLE, f"its {name} leaves out {len(missing)} of {count} vehicles"
     if score(best) <= score(first):
-        return Status.STALLED, f"none of {run.result.versions} versions beat the untrained model"
-    return Status.TRAINED, ""
+        return RunStatus.STALLED, f"none of {run.result.versions} versions beat the untrained model"
+    return RunStatus.TRAINED, ""
 
 
 def has_diverged(first: float, best: float, last: float) -> bool:

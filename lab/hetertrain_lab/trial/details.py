@@ -7,9 +7,9 @@ from dataclasses import asdict
 from pathlib import Path
 
 from hetertrain_core.base.acceptance import Finding
-from hetertrain_lab.reports.report import ALONE_ALL, ALONE_OWN, POOLED, Report
+from hetertrain_lab.reports.report import ALONE_ALL, ALONE_OWN, POOLED, RunReport
 from hetertrain_lab.sim.learning.step_log import TrainingCurves
-from hetertrain_lab.trial.analysis.verdict import Verdict, job_command, try_command
+from hetertrain_lab.trial.analysis.verdict import TrialVerdict, job_command, try_command
 from hetertrain_lab.trial.checks.dry_run import HUB_FILES
 from hetertrain_lab.trial.checks.probe import Probe
 from hetertrain_lab.trial.comparison import Chosen
@@ -53,13 +53,13 @@ def outputs(
     }
 
 
-def headline_figures(report: Report) -> dict[str, tuple[float | None, str]]:
+def headline_figures(report: RunReport) -> dict[str, tuple[float | None, str]]:
     """Return the headline metric of the fleet and each baseline, and its basis, by their keys."""
     found = report.figures(report.metric)
     return {key: found.get(label, (None, "")) for key, label in LABELS.items()}
 
 
-def comparison_details(report: Report, verdict: Verdict) -> dict[str, object]:
+def comparison_details(report: RunReport, verdict: TrialVerdict) -> dict[str, object]:
     """Return the figures of the fleet and its baselines, and what they mean."""
     chosen, name = report.best, report.metric
     assert chosen is not None, "fleet_report has set it"

@@ -10,7 +10,7 @@ from time import process_time
 
 from hetertrain._cli.progress import track
 from hetertrain._task import Batch
-from hetertrain_cloud.decisions.batch_norm_watch import Status
+from hetertrain_cloud.decisions.batch_norm_watch import BatchNormStatus
 from hetertrain_cloud.forecast.costs import Costs
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 from hetertrain_core.base.errors import TaskError
@@ -21,22 +21,22 @@ from hetertrain_core.evaluation.evaluation import Result as NodeResult
 from hetertrain_core.protocol.messages import NodeState
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.demo.references import References
-from hetertrain_lab.reports.report import Report, Run, by_reason, evaluation_warnings
-from hetertrain_lab.sim.fleet import Result
+from hetertrain_lab.reports.report import Run, RunReport, by_reason, evaluation_warnings
+from hetertrain_lab.sim.fleet import SimulationResult
 from hetertrain_lab.sim.learning.pooling import feed
 from hetertrain_lab.sim.learning.step_log import StepLog, TrainingCurves
 from hetertrain_lab.sim.processes import VehicleProcess
 from hetertrain_lab.sim.refusals import ExplainedFleet
-from hetertrain_lab.sim.scenario import Scenario, Vehicles, parse_scenario, plan_vehicles
+from hetertrain_lab.sim.scenario import Scenario, VehicleGroup, parse_scenario, plan_vehicles
 from hetertrain_lab.sim.simulator import memory_directory
 from hetertrain_lab.sim.traffic import over_days
-from hetertrain_lab.sim.world import Evaluation
+from hetertrain_lab.sim.world import VersionMetrics
 from hetertrain_lab.trial.checks.probe import Probe
 from hetertrain_lab.trial.checks.updates import UPDATES_MIN, Updates, count_updates
 from hetertrain_lab.trial.gap import Scale
 from hetertrain_lab.trial.options import read_options
 from hetertrain_lab.trial.timing import Timing
-from hetertrain_vehicle.trainer.optimizer.schedules import Progress
+from hetertrain_vehicle.trainer.optimizer.schedules import TrainingProgress
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 RATES = (1e6, 100e6)
@@ -100,10 +100,10 @@ class FleetRun:
     timing: Timing
     scheduled: Scenario
     """The same fleet on its trips."""
-    result: Result
+    result: SimulationResult
     headline: Headline
-    best: Evaluation
-    last: Evaluation
+    best: VersionMetrics
+    last: VersionMetrics
     updates: Updates
     vehicles: tuple[NodeState, ...]
     num_parameters: int
@@ -116,9 +116,9 @@ class FleetRun:
     """What the simulation has cost this process."""
     rate_collapsed_after: tuple[int, ...] = ()
     """For each vehicle, the steps after which its learning rate collapsed early, or else 0."""
-    progress: Progress | None = None
+    progress: TrainingProgress | None = None
     """How far the probe's ``sound`` vehicle has trained."""
-    batch_norm: Status | None = None
+    batch_norm: BatchNormStatus | None = None
     """Whether the job has fixed BatchNorm's statistics; None if the rule does not concern it."""
     model: Checkpoint
     """The best version."""
@@ -206,7 +206,7 @@ class TrialFleet(ExplainedFleet):
     best_model: Checkpoint
     step_log: StepLog
 
-    def run(self) -> Result:
+    def run(self) -> SimulationResult:
         """Run to the end, and record every step."""
         self.step_log = self.lesson.log_steps()
         return super().run()
@@ -325,7 +325,7 @@ def _scenario(probe: Probe, timing: Timing, control: Control) -> Scenario:
     if (size := control.vehicles) is not None:
         is_smaller = size < len(probe.nodes)
         count = int(probe.nodes[size].labels["index"]) if is_smaller else size + len(probe.left_out)
-    group = Vehicles(
+    group = VehicleGroup(
         count=count,
         step_seconds=timing.bounds,
         rate_bits_per_second=rates,
@@ -381,7 +381,7 @@ def references_of(run: FleetRun, seconds_max: float) -> References:
     )
 
 
-def fleet_report(fleet: FleetRun, sample: FleetRun) -> Report:
+def fleet_report(fleet: FleetRun, sample: FleetRun) -> RunReport:
     """Return the report of a run, without its baselines. ``sample`` is the run it came from."""
     result, best = fleet.result, fleet.best
     settings, names = fleet.probe.settings, fleet.probe.learning.names
@@ -392,7 +392,7 @@ def fleet_report(fleet: FleetRun, sample: FleetRun) -> Report:
     if not best.version:
         flag = "--steps" if settings.days is None else "--days"
         warnings.append(f"the untrained model is the best: check the direction, or use more {flag}")
-    report = Report(
+    report = RunReport(
         title=f"{settings.title}: {fleet.size:,} vehicles",
         subject=many(fleet.size, "vehicle"),
         settings={
@@ -426,7 +426,7 @@ def fleet_report(fleet: FleetRun, sample: FleetRun) -> Report:
     return replace(report, best=replace(report, runs=runs, fleet_by_vehicle=fleet.by_vehicle))
 
 
-def _reported(fleet: FleetRun, label: str, version: Evaluation) -> Run:
+def _reported(fleet: FleetRun, label: str, version: VersionMetrics) -> Run:
     return Run(
         label=label,
         curve=tuple(fleet.result.curve()),

@@ -14,8 +14,8 @@ from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
-from hetertrain_lab.reports.privacy_report import Outcome
-from hetertrain_lab.sim.learning.fleet_task import Selection
+from hetertrain_lab.reports.privacy_report import JobOutcome
+from hetertrain_lab.sim.learning.fleet_task import BestModelChoice
 from hetertrain_lab.sim.simulator import memory_directory
 from hetertrain_lab.trial.checks.probe import Probe
 from hetertrain_lab.trial.timing import DAYS_STEP_SECONDS_MIN
@@ -32,7 +32,7 @@ def run_plain_job(
     headline: Headline,
     judges: Collection[str],
     steps_max: int = STEPS_MAX,
-) -> Outcome:
+) -> JobOutcome:
     """Simulate a default job's turns, with all data present from the start as in the private job.
 
     Args:
@@ -48,7 +48,7 @@ def run_plain_job(
     """
     examples, selection, best = (
         round(fmean(probe.examples.values())),
-        Selection(None, headline),
+        BestModelChoice(None, headline),
         None,
     )
     with memory_directory() as folder, track("Training a plain job", 1.0) as on_progress:
@@ -78,7 +78,7 @@ def run_plain_job(
         day.num_bytes * min(ran - n, 1) for n, day in enumerate(costs.days[: ceil(ran)])
     )
     is_cut_short = ran < len(planned)
-    return Outcome(
+    return JobOutcome(
         label="plain job" + ", cut short" * is_cut_short,
         summary=best,
         last=summarise(results, headline.name),

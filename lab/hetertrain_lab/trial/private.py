@@ -34,7 +34,7 @@ from hetertrain_core.evaluation.evaluation import (
 from hetertrain_core.privacy.accounting import DELTA
 from hetertrain_core.privacy.records import explain
 from hetertrain_core.protocol.model import Checkpoint
-from hetertrain_lab.reports.privacy_report import Outcome, PrivacyReport, PrivateRun
+from hetertrain_lab.reports.privacy_report import JobOutcome, PrivacyReport, PrivateRun
 from hetertrain_lab.reports.report import format_number
 from hetertrain_lab.sim.learning.fleet_task import FleetTask, attributed_to
 from hetertrain_lab.sim.learning.step_log import StepLog
@@ -165,7 +165,7 @@ class PrivateTrial:
 
     def _plain(
         self, probe: Probe, vehicles: int, best: PrivateRun, warnings: list[str]
-    ) -> Outcome | None:
+    ) -> JobOutcome | None:
         """Run the plain job for the private runs' steps at most, and add to ``warnings``.
 
         A job that is cut short can show that privacy has a cost, but not that it has none.

@@ -24,15 +24,15 @@ from hetertrain_core.base.acceptance import Finding, sort_out, suspicion
 from hetertrain_core.base.text import printable
 from hetertrain_core.transport.brokers.mosquitto import raise_open_files_limit
 from hetertrain_lab.demo.interrupts import listen_for_interrupts
-from hetertrain_lab.demo.references import Reference, References
-from hetertrain_lab.reports.overview import Part
+from hetertrain_lab.demo.references import BaselineModels, References
+from hetertrain_lab.reports.overview import ReportPart
 from hetertrain_lab.reports.privacy_report import (
     privacy_overview,
     write_privacy_report,
 )
 from hetertrain_lab.reports.report import (
     POOLED,
-    Report,
+    RunReport,
     by_reason,
     check_report_files,
     outcome_line,
@@ -42,11 +42,11 @@ from hetertrain_lab.reports.report import (
 )
 from hetertrain_lab.sim.learning.folders import Folders, find_folders
 from hetertrain_lab.sim.scenario import GROUP_MAX, parse_scenario
-from hetertrain_lab.sim.traffic import Traffic, measured_traffic, projected_traffic
+from hetertrain_lab.sim.traffic import MonthlyTraffic, measured_traffic, projected_traffic
 from hetertrain_lab.trial.analysis.calibration_gain import calibration_gains
-from hetertrain_lab.trial.analysis.explanation import Explanation, explain, pooled_figure
+from hetertrain_lab.trial.analysis.explanation import GapExplanation, explain, pooled_figure
 from hetertrain_lab.trial.analysis.forecast import Forecast, forecast
-from hetertrain_lab.trial.analysis.verdict import Verdict, judge_gap
+from hetertrain_lab.trial.analysis.verdict import TrialVerdict, judge_gap
 from hetertrain_lab.trial.checks.dry_run import dry_run_findings, library_findings
 from hetertrain_lab.trial.checks.growth import growth_warnings
 from hetertrain_lab.trial.checks.probe import Probe, probe_task
@@ -82,8 +82,8 @@ from hetertrain_lab.trial.settings import SIZES, TrialSettings, check_settings
 from hetertrain_lab.trial.timing import SECONDS, Timing, plan_timing
 from hetertrain_lab.trial.turns import STEPS_FACTOR
 
-NO_TRAFFIC = Traffic(None, "there is no forecast")
-type Tell = Callable[[Part], object]
+NO_TRAFFIC = MonthlyTraffic(None, "there is no forecast")
+type Tell = Callable[[ReportPart], object]
 
 
 def conduct(asked: TrialSettings, tell: Tell | None = None) -> TrialResult:
@@ -240,9 +240,9 @@ def _conclude(
 
     The comparison is told first, and each further part before the work on the next one begins.
     """
-    run, parts = chosen.fleet, list[Part]()
+    run, parts = chosen.fleet, list[ReportPart]()
 
-    def add(part: Part) -> None:
+    def add(part: ReportPart) -> None:
         parts.append(part)
         if tell is not None:
             tell(part)
@@ -263,7 +263,7 @@ def _conclude(
         remarks.insert(0, f"In the simulated fleet of {run.size}, {traffic.text}.")
     explanation = _explanation(chosen, pooled, remarks) if asked.explains else None
     if remarks:
-        add(Part(None, tuple(remarks)))
+        add(ReportPart(None, tuple(remarks)))
     if explanation is not None:
         add(explanation.part())
     # A calibration would make up for much of what a model has not learnt yet.
@@ -311,7 +311,7 @@ def _conclude(
 
 def _compare(
     asked: TrialSettings, chosen: Chosen, tell: Tell | None
-) -> tuple[Report, Verdict, float | None]:
+) -> tuple[RunReport, TrialVerdict, float | None]:
     """Train the baselines, and tell the comparison.
 
     Returns:
@@ -330,7 +330,7 @@ def _compare(
         # A baseline that was cut short shows a gap, but not that there is none.
         is_behind = pooled = None
     too_short = run.too_short or (comparison.too_short if comparison else "")
-    verdict = Verdict(
+    verdict = TrialVerdict(
         run=run,
         too_short=too_short,
         pooled=None if too_short else pooled,
@@ -361,7 +361,7 @@ def _led_by(errors: Sequence[Finding], warnings: Sequence[str]) -> tuple[str, ..
     return (*(f"Error {each.code}: {each}" for each in errors), *warnings)
 
 
-def _report(chosen: Chosen) -> Report:
+def _report(chosen: Chosen) -> RunReport:
     report, sizing = fleet_report(chosen.fleet, chosen.sample), chosen.sizing
     if sizing.obstacle:
         asked = f"{sizing.vehicles:,} vehicles"
@@ -377,7 +377,7 @@ def _report(chosen: Chosen) -> Report:
     return report
 
 
-def _baselines(references: References, *, is_parallel: bool) -> dict[str, Reference]:
+def _baselines(references: References, *, is_parallel: bool) -> dict[str, BaselineModels]:
     """Train the baselines. An interrupt ends only these, and leaves none."""
     with track("Training the baselines", len(references.nodes) + 1) as on_progress:
         if not is_parallel:
@@ -386,7 +386,7 @@ def _baselines(references: References, *, is_parallel: bool) -> dict[str, Refere
             return references.measure(None, listen_for_interrupts(), on_progress)
 
 
-def _explanation(chosen: Chosen, pooled: float | None, remarks: list[str]) -> Explanation | None:
+def _explanation(chosen: Chosen, pooled: float | None, remarks: list[str]) -> GapExplanation | None:
     """Explain the gap of the sample's own run, or add to ``remarks`` why that is not done."""
     run, references = chosen.sample, references_of(chosen.sample, SECONDS)
     subject = "fleet" if chosen.fleet is run else "sample"

@@ -39,7 +39,7 @@ class TrialSettings:
     days: int | None = None
     """Train on the schedule for so long, instead of ``steps``; None: all vehicles at once."""
     schedule: Mapping[str, Any] = field(default_factory=dict)
-    """Keys of a ``Schedule``. Without ``days``, it decides only the forecast."""
+    """Keys of a ``UsageSchedule``. Without ``days``, it decides only the forecast."""
     parameters: Mapping[str, Any] = field(default_factory=dict)
     data: Path | None = None
     """A folder with a subfolder for each vehicle, or a table (Parquet or CSV) whose rows are dealt

@@ -15,7 +15,7 @@ from hetertrain_cloud.aggregator.machine_options import (
     apply_options,
     batch_norm_status,
 )
-from hetertrain_cloud.decisions.batch_norm_watch import Status
+from hetertrain_cloud.decisions.batch_norm_watch import BatchNormStatus
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_core.aggregation.bound import Start
 from hetertrain_core.learning import algorithm
@@ -28,7 +28,7 @@ from hetertrain_lab.sim.learning.fleet_task import attributed_to
 from hetertrain_lab.sim.refusals import Refusals
 from hetertrain_lab.trial.checks.updates import Updates, summarise_updates
 from hetertrain_vehicle.trainer.commands import carry_out_command
-from hetertrain_vehicle.trainer.optimizer.schedules import Progress
+from hetertrain_vehicle.trainer.optimizer.schedules import TrainingProgress
 from hetertrain_vehicle.trainer.trainer import Trainer
 from hetertrain_vehicle.worker.large_values import LargeValues
 from hetertrain_vehicle.worker.local_model import LocalModel
@@ -61,7 +61,7 @@ class TurnJob:
         self.num_steps = 0
         self._local = LocalModel()
         """All vehicles share it, because an exact update leaves nothing behind."""
-        self._progress: dict[str, Progress] = {}
+        self._progress: dict[str, TrainingProgress] = {}
         self._num_sent, self._num_clamped = Counter[str](), 0
         self._refusals = Refusals(layout)
 
@@ -71,7 +71,7 @@ class TurnJob:
         return self._machine.checkpoint
 
     @property
-    def batch_norm(self) -> Status | None:
+    def batch_norm(self) -> BatchNormStatus | None:
         """Whether BatchNorm's statistics are fixed; None if the rule does not concern the job."""
         return batch_norm_status(self._machine)
 
@@ -103,7 +103,7 @@ class TurnJob:
         """
         machine = self._machine
         with attributed_to(name):
-            trainer.num_steps, trainer.progress = 0, self._progress.get(node, Progress())
+            trainer.num_steps, trainer.progress = 0, self._progress.get(node, TrainingProgress())
             trainer.batch_norms.restart()
             trainer.classes.restart()
             reports = self._train(trainer, steps)

@@ -24,10 +24,10 @@ from hetertrain_core.base.errors import TaskError
 from hetertrain_core.evaluation.evaluation import summarise
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.sim.learning.arrival import RELOAD_FACTOR
-from hetertrain_lab.sim.learning.fleet_task import Selection
+from hetertrain_lab.sim.learning.fleet_task import BestModelChoice
 from hetertrain_lab.sim.learning.trainers import Lesson
 from hetertrain_lab.sim.simulator import memory_directory
-from hetertrain_lab.sim.world import Evaluation
+from hetertrain_lab.sim.world import VersionMetrics
 from hetertrain_lab.trial.checks.probe import Probe
 from hetertrain_lab.trial.fleet import EVALUATIONS, TURNS_MIN, FleetRun
 from hetertrain_lab.trial.turn_job import TurnJob
@@ -102,13 +102,13 @@ def run_turns(
         StrategyError: the job's strategy fails.
     """
     work, days = costs.workload, costs.days[: sample.probe.settings.days or MONTH_DAYS]
-    selection, name = Selection(None, sample.headline), sample.headline.name
-    evaluations, best = list[Evaluation](), None
+    selection, name = BestModelChoice(None, sample.headline), sample.headline.name
+    evaluations, best = list[VersionMetrics](), None
     with memory_directory() as folder, track(label, 1.0) as on_progress:
         loop = TurnLoop(sample.probe, folder, work.options)
         for at, model in loop.run(work.vehicles, days, steps, seconds, on_progress):
             summary = summarise(results := loop.lesson.results(model), name)
-            last = Evaluation(at, model.version, summary.metrics, summary)
+            last = VersionMetrics(at, model.version, summary.metrics, summary)
             evaluations += [last] * (name in last.metrics)
             if selection.offer(results):
                 best, best_model = last, model

@@ -17,11 +17,11 @@ from typing import Any
 import hetertrain
 from hetertrain_core.base.reasons import Code, OffsetFailure, Refusal
 from hetertrain_core.evaluation.pooling import Kind, Statistic
-from hetertrain_core.link.uplink.received import Cause
+from hetertrain_core.link.uplink.received import DownloadCause
 from hetertrain_core.protocol import frames, messages
 from hetertrain_core.protocol.description import ModelDescription
 from hetertrain_core.protocol.exchanges.files import FileName
-from hetertrain_core.protocol.rules.recording import Status
+from hetertrain_core.protocol.rules.recording import RecordingStatus
 from hetertrain_core.releases.canary.production_error import Window
 from hetertrain_core.releases.canary.shadow import Paired, Reference
 from hetertrain_core.releases.files import difference
@@ -135,8 +135,18 @@ UNSPOKEN = {
     ),
 }
 ENUMERATIONS: tuple[type[Enum], ...] = (
-    *(messages.Mode, messages.Need, messages.Outcome, messages.Reason),
-    *(Code, Refusal, OffsetFailure, Status, Cause, Kind, Standing, ReasonCode, Reference),
+    *(messages.Mode, messages.Need, messages.UpdateOutcome, messages.Reason),
+    *(
+        Code,
+        Refusal,
+        OffsetFailure,
+        RecordingStatus,
+        DownloadCause,
+        Kind,
+        Standing,
+        ReasonCode,
+        Reference,
+    ),
 )
 FORMATS = (ModelDescription, Statistic, Window, Paired)
 """Classes whose docstrings specify the bytes of a field or a file."""

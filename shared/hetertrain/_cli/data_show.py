@@ -24,7 +24,7 @@ from hetertrain_core.base.text import duration, many, printable
 
 if TYPE_CHECKING:
     from hetertrain._data.logs.log import Log, Signal
-    from hetertrain._data.logs.survey import Survey
+    from hetertrain._data.logs.survey import LogSurvey
     from hetertrain._data.skipped import Skipped
 
 FILES_SHOWN, POINTS = 20, 1500
@@ -96,12 +96,12 @@ def _run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _survey_all(arguments: argparse.Namespace) -> tuple[Survey, dict[str, str], dict[str, Any]]:
+def _survey_all(arguments: argparse.Namespace) -> tuple[LogSurvey, dict[str, str], dict[str, Any]]:
     """Return the result of ``_survey``, and the camera's frames, which need no log."""
     from hetertrain._cli.data_frames import survey_frames
-    from hetertrain._data.logs.survey import Survey
+    from hetertrain._data.logs.survey import LogSurvey
 
-    survey, skipped, failure = Survey(), dict[str, str](), None
+    survey, skipped, failure = LogSurvey(), dict[str, str](), None
     try:
         survey, skipped = _survey(arguments)
         if qualified := survey.rival_names():
@@ -121,7 +121,7 @@ def _survey_all(arguments: argparse.Namespace) -> tuple[Survey, dict[str, str], 
 
 def _survey(
     arguments: argparse.Namespace, qualified: Sequence[str] = ()
-) -> tuple[Survey, dict[str, str]]:
+) -> tuple[LogSurvey, dict[str, str]]:
     """Read all logs; return what they hold, and why each of the others was skipped.
 
     A signal is shown under one of the ``qualified`` names if that fits its file.
@@ -129,7 +129,7 @@ def _survey(
     from hetertrain._cli.progress import track
     from hetertrain._data.logs.file_names import log_files, read_qualified
     from hetertrain._data.logs.files import dbc_paths, read_log
-    from hetertrain._data.logs.survey import Survey
+    from hetertrain._data.logs.survey import LogSurvey
     from hetertrain._data.logs.tabular.table_options import TABLE_OPTIONS, TableOptions
     from hetertrain_core.protocol.signals.names import unknown_signal
 
@@ -138,7 +138,7 @@ def _survey(
     paths, skipped = _logs(root)
     table.check_effect(paths)
     missing = list(wanted or ())
-    survey = Survey(points=0 if arguments.plot is None else max(POINTS // len(paths), 2))
+    survey = LogSurvey(points=0 if arguments.plot is None else max(POINTS // len(paths), 2))
     names, errors = set[str](), []
     files = {p: p.name if p == root else p.relative_to(root).as_posix() for p in paths}
     pairs = zip(log_files(files, wanted or ()), log_files(files, qualified), strict=True)
@@ -242,7 +242,7 @@ def _check_plot(path: Path) -> None:
     check_file(path, is_plot)
 
 
-def _plot(survey: Survey, title: str, path: Path) -> None:
+def _plot(survey: LogSurvey, title: str, path: Path) -> None:
     from hetertrain._data.logs.plot import draw
     from hetertrain_core.storage.database import store_errors
 

@@ -11,8 +11,15 @@ import numpy as np
 
 from hetertrain._data.csv_file.body import check_width
 from hetertrain._data.csv_file.cells import Mark
-from hetertrain._data.csv_file.column import Coded, CodedColumn, Column, Floats, Positions, Rule
-from hetertrain._data.csv_file.survey import Survey
+from hetertrain._data.csv_file.column import (
+    CodedCells,
+    CodedColumn,
+    CsvColumn,
+    Floats,
+    Positions,
+    Rule,
+)
+from hetertrain._data.csv_file.survey import ColumnSurvey
 from hetertrain_core.base.errors import TableError
 from hetertrain_core.base.text import printable
 
@@ -40,11 +47,11 @@ def read_parquet(path: Path) -> Any:
     return table
 
 
-def survey_parquet(table: Any, decimal: Mark | None) -> Survey:
+def survey_parquet(table: Any, decimal: Mark | None) -> ColumnSurvey:
     """Survey a ``pyarrow.Table``."""
     columns = list(map(_column, table.columns))
     typed = {index for index, each in enumerate(columns) if isinstance(each, TypedColumn)}
-    return Survey(columns, np.arange(1, len(table) + 1), decimal, typed=typed)
+    return ColumnSurvey(columns, np.arange(1, len(table) + 1), decimal, typed=typed)
 
 
 def python_values(path: Path, name: str, cells: Any) -> list[Any]:
@@ -68,7 +75,7 @@ def _conversion_errors() -> tuple[type[Exception], ...]:
     return ArrowException, ValueError, OverflowError, KeyError
 
 
-def _column(cells: Any) -> Column:
+def _column(cells: Any) -> CsvColumn:
     from pyarrow import types
 
     kind = cells.type.value_type if types.is_dictionary(cells.type) else cells.type
@@ -76,7 +83,7 @@ def _column(cells: Any) -> Column:
         return StoredNumbers(cells.cast(kind))
     if "string" in str(kind) and not kind.num_fields:
         try:
-            return CodedColumn(Coded.of_arrow(cells.cast("large_string")))
+            return CodedColumn(CodedCells.of_arrow(cells.cast("large_string")))
         except _conversion_errors():
             pass  # ``python_values`` names the cause to whoever uses the column.
     return TypedColumn(cells)
@@ -90,7 +97,7 @@ def shortest_decimals(stored: Any) -> Floats:
     return np.asarray(values.astype(str) if values.dtype == np.float16 else values, np.float64)
 
 
-class TypedColumn(Column):
+class TypedColumn(CsvColumn):
     """A column that is not text, such as one of dates. It has no labels and no decimal mark."""
 
     def __init__(self, stored: Any) -> None:
@@ -114,10 +121,10 @@ class TypedColumn(Column):
     def size_bytes(self) -> int:
         return int(self.stored.nbytes)
 
-    def others(self) -> tuple[Positions, Coded]:
+    def others(self) -> tuple[Positions, CodedCells]:
         """Return the empty cells."""
         rows = np.flatnonzero(self.stored.is_null(nan_is_null=True).to_numpy())
-        return rows, Coded([""], np.zeros(len(rows), np.int8))
+        return rows, CodedCells([""], np.zeros(len(rows), np.int8))
 
     def words(self) -> str:
         return ""

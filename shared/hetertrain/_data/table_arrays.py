@@ -15,8 +15,8 @@ from numpy.typing import DTypeLike, NDArray
 
 from hetertrain._data.csv_file import CsvFile
 from hetertrain._data.csv_file.cells import Mark
-from hetertrain._data.csv_file.column import Coded, Floats, Positions, TextColumn
-from hetertrain._data.csv_file.survey import Choice, Survey
+from hetertrain._data.csv_file.column import CodedCells, Floats, Positions, TextColumn
+from hetertrain._data.csv_file.survey import Choice, ColumnSurvey
 from hetertrain._data.logs.split import is_held_out
 from hetertrain._data.parquet_file import (
     StoredNumbers,
@@ -257,7 +257,7 @@ class _Source:
     def __init__(
         self,
         columns: Columns,
-        survey: Survey,
+        survey: ColumnSurvey,
         summaries: Choice,
         num_skipped: int,
         *,
@@ -270,7 +270,7 @@ class _Source:
         """The positions of the data rows, or None for all."""
         self.num_skipped = num_skipped + len(left_out)
         self._numbers: dict[int, Floats] = {}
-        self._labels: dict[int, Coded] = {}
+        self._labels: dict[int, CodedCells] = {}
         self._splits: dict[tuple[int, float], NDArray[np.bool_]] = {}
 
     def drop(self, index: int) -> None:
@@ -314,22 +314,24 @@ class _Source:
             return python_values(path, name, column.stored[start:stop])
         return column.cells(start, stop)
 
-    def coded(self, index: int) -> Coded:
+    def coded(self, index: int) -> CodedCells:
         """Return a column's cells as text."""
         coded = self._labels.get(index) or self._coded(index)
         if coded.size_bytes <= 8 * len(self.lines):  # ``size_bytes`` allows for no more.
             self._labels[index] = coded
         return coded
 
-    def _coded(self, index: int) -> Coded:
+    def _coded(self, index: int) -> CodedCells:
         if isinstance(column := self._cells[index], StoredNumbers):
             coded = column.stored.combine_chunks().dictionary_encode(null_encoding="encode")
-            return Coded(list(map(_text, coded.dictionary.to_pylist())), coded.indices.to_numpy())
+            return CodedCells(
+                list(map(_text, coded.dictionary.to_pylist())), coded.indices.to_numpy()
+            )
         if isinstance(column, TypedColumn):
-            return Coded.of(list(map(_text, self._values(index))))
+            return CodedCells.of(list(map(_text, self._values(index))))
         found = column.coded()
         if index in self.columns.rewritten:
-            return Coded([cell.replace(",", ".") for cell in found.distinct], found.codes)
+            return CodedCells([cell.replace(",", ".") for cell in found.distinct], found.codes)
         return found
 
     def split(self, index: int, share: float) -> NDArray[np.bool_]:
@@ -380,7 +382,7 @@ def _num_cells(file: CsvFile) -> float:
     return len(file.content) * (len(sizes) + 4 * len(file.first_rows)) / max(1, sum(sizes))
 
 
-def _survey(file: CsvFile, decimal: Mark | None, is_data_only: bool) -> Survey:
+def _survey(file: CsvFile, decimal: Mark | None, is_data_only: bool) -> ColumnSurvey:
     if is_data_only and (file.rows_of_units or _num_cells(file) > _PARSED_CELLS_MAX):
         return file.survey(decimal, islice(file.rows(), len(file.rows_of_units), None))
     try:

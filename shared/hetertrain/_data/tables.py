@@ -15,7 +15,7 @@ from hetertrain._data.csv_file import CsvFile
 from hetertrain._data.csv_file.cells import MISSING, Mark
 from hetertrain._data.csv_file.names import is_same_column
 from hetertrain._data.csv_file.numbers import AmbiguousNumberError, number_in_column, parse_number
-from hetertrain._data.csv_file.survey import Choice, Survey, without
+from hetertrain._data.csv_file.survey import Choice, ColumnSurvey, without
 from hetertrain._data.parquet_file import (
     is_parquet,
     python_values,
@@ -33,7 +33,7 @@ _NAMES_SHOWN = 50
 class Columns:
     """A table's column names. An exact name wins; otherwise case and spaces do not matter.
 
-    ``decimal`` is the argument of ``read_table``. The other two are as in ``Survey``.
+    ``decimal`` is the argument of ``read_table``. The other two are as in ``ColumnSurvey``.
     """
 
     def __init__(
@@ -303,7 +303,7 @@ def _parquet_rows(
 def _data_rows(
     columns: Columns,
     rows: Iterable[tuple[int, Sequence[Any]]],
-    survey: Survey,
+    survey: ColumnSurvey,
     summaries: Choice,
     num_skipped: int,
 ) -> Iterator[Row]:

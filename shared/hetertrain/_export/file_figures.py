@@ -70,7 +70,7 @@ class Measuring:
     """Folders of one vehicle's data each; without any, the data is the cloud's."""
 
 
-class Measurement(BaseModel):
+class FileMeasurement(BaseModel):
     """A release's file and its model, evaluated on the same held-out data."""
 
     model_config = ConfigDict(frozen=True)
@@ -110,7 +110,7 @@ class Measurement(BaseModel):
         return f"{self.headline} is {before} with the model, and {after} with {self.basis}"
 
 
-class Measured(BaseModel):
+class MeasuringOutcome(BaseModel):
     """The outcome of an attempt to measure the files of a release."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -118,7 +118,7 @@ class Measured(BaseModel):
     files: dict[str, Annotated[str, Field(pattern="^[0-9a-f]{64}$")]] = Field(
         max_length=FILES_MAX, description="the SHA-256 of each of the manifest's files, by name"
     )
-    measurement: Measurement | None = Field(description="null: they could not be measured")
+    measurement: FileMeasurement | None = Field(description="null: they could not be measured")
 
 
 def digests_of(manifest: Manifest) -> dict[str, str]:
@@ -173,7 +173,7 @@ def _margin(headline: Headline, value: float, examples: int) -> float:
 
 
 def refusals_of(
-    doubts: Mapping[str, str], found: Measurement | None, *, is_shadow: bool
+    doubts: Mapping[str, str], found: FileMeasurement | None, *, is_shadow: bool
 ) -> list[Finding]:
     """Return what speaks against a release whose files have ``doubts``, by name.
 
@@ -191,7 +191,7 @@ def refusals_of(
     return [Finding(UNMEASURED, f"nothing has measured {listed}", remedy)] * (not is_shadow)
 
 
-def with_figures(manifest: Manifest, found: Measurement) -> Manifest:
+def with_figures(manifest: Manifest, found: FileMeasurement) -> Manifest:
     """Return a manifest that states a file's figures."""
     basis = Basis(nodes=max(found.folders, 1), examples=found.examples, text=found.basis)
     stated = {"metrics": found.metrics, "basis": dict.fromkeys(found.metrics, basis), "caveat": ""}

@@ -27,7 +27,7 @@ from hetertrain._export.conditions import beyond_conditions
 from hetertrain._export.inputs import COMPILED, Example
 from hetertrain._export.processor import on_processor
 from hetertrain._export.shipped import Deviation, ShippedGraph, pair_outputs
-from hetertrain._export.verification import Verification, digest_of
+from hetertrain._export.verification import ExportVerification, digest_of
 from hetertrain_core.base.errors import TaskError
 
 SHARE_MAX = 0.01
@@ -56,7 +56,7 @@ _SELECTING = ("NonMaxSuppression", "NonZero", "TopK")
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class ExportVerdict:
     """What is known of a release's files without any data."""
 
     doubts: dict[str, str] = field(default_factory=dict)
@@ -65,7 +65,9 @@ class Verdict:
     """What has verified all graphs, as "onnxruntime 1.20.1"; empty if any file is in doubt."""
 
 
-def judge_files(folder: Path, model: nn.Module, inputs: Any, inner: Verification) -> Verdict:
+def judge_files(
+    folder: Path, model: nn.Module, inputs: Any, inner: ExportVerification
+) -> ExportVerdict:
     """Compare each model file in a folder with a model.
 
     Args:
@@ -87,7 +89,7 @@ def judge_files(folder: Path, model: nn.Module, inputs: Any, inner: Verification
     for each in _other_models(files, graphs, has_known=bool(doubts)):
         doubts.setdefault(each.name, "the cloud cannot run this format")
     doubts = {name: why for name, why in doubts.items() if why}
-    return Verdict(doubts, runtime_name() if graphs and not doubts else "")
+    return ExportVerdict(doubts, runtime_name() if graphs and not doubts else "")
 
 
 def runtime_name() -> str:
@@ -137,7 +139,7 @@ def _graph_of(path: Path) -> Any:
         return None
 
 
-def _graph_doubt(path: Path, model: nn.Module, inputs: Any, inner: Verification) -> str:
+def _graph_doubt(path: Path, model: nn.Module, inputs: Any, inner: ExportVerification) -> str:
     rounding = rounding_of(path, model)
     try:
         graph = ShippedGraph(path)
@@ -179,11 +181,11 @@ def _compare(
     return pairs
 
 
-def _verify(graph: ShippedGraph, model: _AsFile, inner: Verification) -> str:
+def _verify(graph: ShippedGraph, model: _AsFile, inner: ExportVerification) -> str:
     """Verify a file as the default export does, and return any doubt. A weakness that the default
     export's file had too is no change.
     """
-    with (own := Verification(refuses_extremes=not inner.warning)).applied():
+    with (own := ExportVerification(refuses_extremes=not inner.warning)).applied():
         axes, tolerance = graph.free_axes, (RELATIVE, ABSOLUTE)
         beyond = beyond_conditions(model, model.example, axes)
         verify(model, model.example, graph.path, axes=axes, tolerance=tolerance, beyond=beyond)

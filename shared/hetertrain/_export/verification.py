@@ -19,7 +19,7 @@ Call = tuple[Sequence[Any], Mapping[str, Any]]
 
 
 @dataclass(slots=True)
-class Verification:
+class ExportVerification:
     """What the caller adds to a verification, and what it learns from it."""
 
     calls: Sequence[Call] = ()
@@ -42,12 +42,12 @@ class Verification:
             _current.reset(token)
 
 
-_current = ContextVar[Verification]("verification")
+_current = ContextVar[ExportVerification]("verification")
 
 
-def current_verification() -> Verification:
+def current_verification() -> ExportVerification:
     """Return the verification that is applied, or else a default one."""
-    return _current.get(Verification())
+    return _current.get(ExportVerification())
 
 
 def digest_of(path: Path) -> bytes:

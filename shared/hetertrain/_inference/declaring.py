@@ -13,7 +13,7 @@ from typing import Any
 
 from hetertrain._inference.released import reads_manifests
 from hetertrain_core.base.errors import StoreError
-from hetertrain_core.releases.fit import OBJECTS_MAX, Accepted, Shape
+from hetertrain_core.releases.fit import OBJECTS_MAX, DeclaredInterfaces, Shape
 from hetertrain_core.releases.fit_file import FitFile
 from hetertrain_core.releases.interface import Interface
 
@@ -25,7 +25,7 @@ class Declaring:
     """One application's declaration for the model in a ``folder``."""
 
     def __init__(
-        self, folder: Path, given: Accepted, state: Mapping[str, str], output: str = ""
+        self, folder: Path, given: DeclaredInterfaces, state: Mapping[str, str], output: str = ""
     ) -> None:
         self._folder, self._file, self._given = folder, FitFile(folder), given.objects
         self._fed_back: Collection[str] = state.keys()

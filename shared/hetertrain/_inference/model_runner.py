@@ -24,7 +24,7 @@ from hetertrain._inference.graph.feedback import Feedback
 from hetertrain._inference.graph.interface import UNNAMED, Arrays, as_arrays, copied, is_finite
 from hetertrain._inference.graph.model import (
     ActiveModel,
-    Model,
+    GraphModel,
     declared_input,
     moves_classes,
     target_of,
@@ -39,14 +39,19 @@ from hetertrain._inference.released import (
     releases_folder,
     write_disagreements,
 )
-from hetertrain._inference.scoring.error_reports import ErrorReports, Subject
+from hetertrain._inference.scoring.error_reports import ErrorReports, ReportSubject
 from hetertrain._inference.scoring.losses import Loss
 from hetertrain._inference.scoring.observer import Observer
-from hetertrain._inference.scoring.pending import Entry, Pending
+from hetertrain._inference.scoring.pending import PendingPrediction, PendingPredictions
 from hetertrain._inference.scoring.pending_file import PendingFile
 from hetertrain._inference.scoring.scorer import Scorer
 from hetertrain._inference.scoring.scoring import Score
-from hetertrain._inference.shadow.comparer import Comparer, Disagreement, change_rule, is_wanted
+from hetertrain._inference.shadow.comparer import (
+    Disagreement,
+    ShadowComparer,
+    change_rule,
+    is_wanted,
+)
 from hetertrain._inference.shadow.sequences import Sequences
 from hetertrain._inference.shadow.shadow_run import Answer, ShadowRun
 from hetertrain_core.base.errors import HetertrainError, SettingsError
@@ -153,7 +158,9 @@ class ModelRunner:
         self._is_driven, folder = reports is not None, active.folder
         self._active, self._state, self._warn = active, active.state or {}, Warnings(folder.name)
         self._reports = reports or ErrorReports(folder, self._warn, has_bursts=True)
-        self._pending = Pending(None if self._is_driven else PendingFile(folder), self._warn)
+        self._pending = PendingPredictions(
+            None if self._is_driven else PendingFile(folder), self._warn
+        )
         self._has_metrics = metrics is not None
         scorer = Scorer(metrics, self._warn, is_driven=self._is_driven)
         self._observer = Observer(self._pending, scorer, self._reports, self._warn)
@@ -163,9 +170,9 @@ class ModelRunner:
         self._second: Shadow | None = None
         """The second model, until a prediction needs it and it is started."""
         self._disagreement = disagreement
-        self._comparer: Comparer | None = None
+        self._comparer: ShadowComparer | None = None
         self._is_scoring = self._owes_notice = False
-        self._shadow_link, self._subject = str(folder / SHADOW), Subject("", "", (), 0)
+        self._shadow_link, self._subject = str(folder / SHADOW), ReportSubject("", "", (), 0)
         self._followed: object = None
         self._num_predictions = 0
         self._predicting, self._writing = threading.RLock(), threading.RLock()
@@ -298,11 +305,13 @@ class ModelRunner:
             self._warn("model_failed", prediction.reason, model.release.digest)
         # A rare failure waits for its truth, or failures would be the only reports for days.
         if is_reported := not prediction.outputs and model.is_broken:
-            self._reports.add(Subject.of(model.release), None)
+            self._reports.add(ReportSubject.of(model.release), None)
         answer = self._ask_shadow(model, inputs, prediction.outputs, now, has_key=key is not None)
         if key is not None:
             self._observer.give_up(key)  # A truth from before this prediction is not its own.
-            entry = Entry(self._subject, copied(prediction.outputs), answer, is_reported)
+            entry = PendingPrediction(
+                self._subject, copied(prediction.outputs), answer, is_reported
+            )
             self._pending.add(key, entry, now)
         return prediction
 
@@ -312,7 +321,7 @@ class ModelRunner:
         return prediction
 
     def _ask_shadow(
-        self, model: Model, inputs: Arrays, outputs: Arrays, now: float, *, has_key: bool
+        self, model: GraphModel, inputs: Arrays, outputs: Arrays, now: float, *, has_key: bool
     ) -> Answer | None:
         """Give the inputs to the second model, unless they would favour the active one."""
         step = self._sequences.advance(model, inputs, outputs) if self._sequences else None
@@ -331,17 +340,17 @@ class ModelRunner:
             comparer.add(outputs, answer, now)
         return None if is_suspect else answer
 
-    def _useful_comparer(self) -> Comparer | None:
+    def _useful_comparer(self) -> ShadowComparer | None:
         """A shadow without a rule shows its disagreement only for want of errors."""
         comparer, has_errors = self._comparer, self._reports.paired_with == self._subject.shadow
         return comparer if comparer and (comparer.has_rule or not has_errors) else None
 
-    def _due_comparer(self, inputs: Arrays, now: float) -> Comparer | None:
+    def _due_comparer(self, inputs: Arrays, now: float) -> ShadowComparer | None:
         if (comparer := self._useful_comparer()) is None or not comparer.is_due(now):
             return None
         return comparer if all(map(is_finite, inputs.values())) else None
 
-    def _give_notice(self, model: Model) -> None:
+    def _give_notice(self, model: GraphModel) -> None:
         """Tell the agent that the model runs and would be compared, so that it can say why it is
         not. A ``metrics`` function may yet report a disagreement of its own.
         """
@@ -353,7 +362,7 @@ class ModelRunner:
             except OSError as error:
                 self._warn("error_not_reported", error)
 
-    def _may_be_fed_back(self, model: Model, inputs: Arrays, outputs: Arrays) -> bool:
+    def _may_be_fed_back(self, model: GraphModel, inputs: Arrays, outputs: Arrays) -> bool:
         self._num_predictions += 1
         if self._num_predictions > FEEDBACK_PREDICTIONS and self._shadow is None:
             return False
@@ -366,7 +375,7 @@ class ModelRunner:
             self._reports.has_fair_pairs, self._followed = False, None
         return True
 
-    def _follow_shadow(self, model: Model) -> None:
+    def _follow_shadow(self, model: GraphModel) -> None:
         release = model.release
         followed = release.digest, model.interface, target_of(self._shadow_link)
         if followed == self._followed and not (self._shadow and self._shadow.is_withdrawn):
@@ -375,7 +384,7 @@ class ModelRunner:
             self._shadow.close()
         self._write_disagreements(time.monotonic(), is_forced=True)
         self._followed, self._shadow, self._second, self._comparer = followed, None, None, None
-        self._subject = Subject.of(release, None, model.output)
+        self._subject = ReportSubject.of(release, None, model.output)
         self._is_scoring, self._owes_notice = False, change_rule(release) is not None
         try:
             if self._reports.has_fair_pairs and (shadow := release.shadow()) is not None:
@@ -384,14 +393,19 @@ class ModelRunner:
                     raise SettingsError("the two models declare different signals")
                 if self._active.declaring.follows_manifests and moves_classes(release, shadow):
                     raise SettingsError("the two models number their classes differently")
-                self._second, self._subject = shadow, Subject.of(release, shadow, model.output)
+                self._second, self._subject = (
+                    shadow,
+                    ReportSubject.of(release, shadow, model.output),
+                )
                 if is_wanted(release, shadow):
                     names = self._active.compared(model)
-                    self._comparer = Comparer(model, shadow, self._disagreement, names, self._warn)
+                    self._comparer = ShadowComparer(
+                        model, shadow, self._disagreement, names, self._warn
+                    )
         except (HetertrainError, OSError) as error:
             self._warn("shadow_not_run", error, followed[-1] or "")
 
-    def _started(self, model: Model) -> ShadowRun | None:
+    def _started(self, model: GraphModel) -> ShadowRun | None:
         if (second := self._second) is not None:
             self._second, runtime = None, self._active.runtime
             self._shadow = ShadowRun(second, model.interface, self._warn, runtime, self._state)
@@ -401,7 +415,7 @@ class ModelRunner:
         if (comparer := self._useful_comparer()) and self._reports.has_fair_pairs:
             comparer.write(now, is_forced=is_forced)
 
-    def _keep_output(self, model: Model) -> None:
+    def _keep_output(self, model: GraphModel) -> None:
         if model.failure:
             return
         scored = self._active.scored

@@ -30,7 +30,7 @@ from hetertrain_core.base.errors import SettingsError, StoreError, TrainError
 from hetertrain_core.base.systems import MACOS, require_linux
 from hetertrain_core.learning.metrics import METRICS_MAX, check_metrics
 from hetertrain_core.releases.canary.detections import COUNTS, counts_of
-from hetertrain_core.releases.fit import Accepted
+from hetertrain_core.releases.fit import DeclaredInterfaces
 from hetertrain_core.releases.fit_file import FitFile, checked_interfaces
 from hetertrain_core.releases.release import DISAGREEMENT, SHADOW, Manifest, files_of
 
@@ -365,7 +365,7 @@ def reads_manifests(folder: Path) -> bool:
     return folder in _asked
 
 
-def misfit(model: Released, accepted: Accepted) -> str:
+def misfit(model: Released, accepted: DeclaredInterfaces) -> str:
     """Say why an application cannot run a release; empty if it can. Raises ``StoreError``."""
     if accepted.objects is None:
         return ""

@@ -12,7 +12,7 @@ import numpy as np
 from hetertrain._data.logs.reading import read_trips
 from hetertrain._data.logs.trips import Trip, Trips
 from hetertrain._inference.graph.interface import UNNAMED
-from hetertrain._inference.graph.model import NO_RELEASE, Model, declared_input
+from hetertrain._inference.graph.model import NO_RELEASE, GraphModel, declared_input
 from hetertrain._inference.prediction import Prediction, Status
 from hetertrain._inference.released import find_release
 from hetertrain._inference.windows import WindowBuffer
@@ -32,7 +32,7 @@ def replay_logs(folder: Path, logs: Path, **reader: Any) -> Generator[Prediction
         raise SettingsError(NO_RELEASE.format(job=folder.name))
     if not logs.exists():
         raise SettingsError(f"there is no log {logs}")
-    declared, model = declared_input(release), Model(release)
+    declared, model = declared_input(release), GraphModel(release)
     trips = with_target = _read(logs, declared, declared.signals, **reader)
     if all(len(trip) < declared.window for trip in trips):
         raise NoDataError(f"{logs} has no {declared.window / declared.rate:g} s with all signals")
@@ -55,7 +55,7 @@ def _read(logs: Path, declared: SignalInput, names: Sequence[str], **reader: Any
     )
 
 
-def _predict(model: Model, trips: Trips, with_target: Trips) -> Generator[Prediction]:
+def _predict(model: GraphModel, trips: Trips, with_target: Trips) -> Generator[Prediction]:
     declared = declared_input(model.release)
     buffer, target = WindowBuffer(declared), declared.target
     for index, trip in enumerate(trips):

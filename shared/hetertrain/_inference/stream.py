@@ -26,7 +26,7 @@ from hetertrain._inference.scoring.error_reports import ErrorReports
 from hetertrain._inference.windows import LiveWindows
 from hetertrain_core.base.errors import LogError, SettingsError, SignalError
 from hetertrain_core.protocol.signals.declaration import SignalInput
-from hetertrain_core.releases.fit import Accepted
+from hetertrain_core.releases.fit import DeclaredInterfaces
 
 STATUS_SECONDS = 1.0
 """How often an unchanged status is repeated, and the owner's settings are read."""
@@ -39,7 +39,7 @@ class LiveStream:
     """The predictions of one job, whose releases are in ``folder``."""
 
     def __init__(
-        self, folder: Path, owner: OwnerSettings, accepted: Accepted | None = None
+        self, folder: Path, owner: OwnerSettings, accepted: DeclaredInterfaces | None = None
     ) -> None:
         self._owner = owner
         self._settings = owner.current()

@@ -38,7 +38,7 @@ PASS_FOLDER = "pass the folder"  # noqa: S105  # advice
 _NO_HUB = "Check the model's name, this machine's network and, for a gated model, HF_TOKEN"
 
 
-class Stage(StrEnum):
+class DryRunStage(StrEnum):
     """The stages in their order, each as what the rehearsal does in it."""
 
     BUILD = "build the model"
@@ -54,16 +54,16 @@ class Stage(StrEnum):
 
 
 _ACTIVITIES: dict[str, str] = {
-    Stage.BUILD: "building the model",
-    Stage.CONVERT: "loading the initial model",
-    Stage.TRAIN: "training",
-    Stage.VERSION: "loading weights",
-    Stage.RESTART: "restarting",
-    Stage.EVALUATE: "evaluating",
-    Stage.EXAMINE: "examining the model for a private job",
-    Stage.INSPECT: "inspecting the training",
-    Stage.EXPORT: "exporting",
-    Stage.COMPARE: "comparing the release with the model",
+    DryRunStage.BUILD: "building the model",
+    DryRunStage.CONVERT: "loading the initial model",
+    DryRunStage.TRAIN: "training",
+    DryRunStage.VERSION: "loading weights",
+    DryRunStage.RESTART: "restarting",
+    DryRunStage.EVALUATE: "evaluating",
+    DryRunStage.EXAMINE: "examining the model for a private job",
+    DryRunStage.INSPECT: "inspecting the training",
+    DryRunStage.EXPORT: "exporting",
+    DryRunStage.COMPARE: "comparing the release with the model",
 }
 
 
@@ -143,7 +143,7 @@ def run_dry_here(plan: DryRun, work: Callable[[stages.Stages], None]) -> DryRunR
     return _judge(plan, stages.run_here(work, _question(plan) | {"path": []}, lambda _: None))
 
 
-def _judge(plan: DryRun, outcome: stages.Outcome) -> DryRunResult:
+def _judge(plan: DryRun, outcome: stages.StagesOutcome) -> DryRunResult:
     failure = outcome.failure[:FAILURE_CHARACTERS_MAX]
     if plan.is_own_code and DRAFT_MARK in failure:  # The draft of a task needs its line breaks.
         return DryRunResult(failure="\n".join(map(printable, failure.split("\n"))))
@@ -172,7 +172,7 @@ def _judge(plan: DryRun, outcome: stages.Outcome) -> DryRunResult:
     failure = f"the dry run failed to {outcome.stage or 'start'}: {cause}"
     if not found.task:
         return replace(found, failure=failure, is_certain=outcome.is_certain)
-    if outcome.is_certain and outcome.stage == Stage.EXPORT:
+    if outcome.is_certain and outcome.stage == DryRunStage.EXPORT:
         remedy = "To train it although it cannot be released, give --skip-export"
         last = Finding("export_failed", failure, remedy)
     else:

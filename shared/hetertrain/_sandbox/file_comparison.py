@@ -34,7 +34,7 @@ NO_OUTPUTS = "no call of the model has given outputs to compare"
 
 
 @dataclass(slots=True)
-class Comparison:
+class FileComparison:
     """What one file has shown beside its model."""
 
     deviation: Deviation = field(default_factory=Deviation)
@@ -45,7 +45,7 @@ class Comparison:
 
 
 @dataclass(frozen=True, slots=True)
-class Comparer:
+class FileComparer:
     """A model with the data on which files are compared with it."""
 
     model: nn.Module
@@ -58,7 +58,7 @@ class Comparer:
     plain: Score
     """The model's own evaluation."""
 
-    def compare(self, graph: ShippedGraph) -> Comparison:
+    def compare(self, graph: ShippedGraph) -> FileComparison:
         """Evaluate a graph in the model's place if that is possible, or else compare outputs."""
         calls = [*list(self.plain.calls.values())[:1], *self.calls[-REAL_CALLS:]]
         whole = on_calls(graph, self.model, self.inputs, calls)
@@ -73,9 +73,9 @@ class Comparer:
 
     def in_evaluation(
         self, graph: ShippedGraph, undone: UndoneTransfers | None = None, *, disturbs: bool = False
-    ) -> Comparison:
+    ) -> FileComparison:
         """Evaluate the model while a file answers its calls. ``disturbs`` spoils the answers."""
-        found, parts = Comparison(), parts_of(self.model)
+        found, parts = FileComparison(), parts_of(self.model)
 
         def answer(name: str, forward: Callable[..., Any], call: Call) -> Any:
             tensors = {n: each.clone() for n, each in tensors_of(parts[name], call).items()}
@@ -120,9 +120,9 @@ class Comparer:
 
 def on_calls(
     graph: ShippedGraph, model: nn.Module, inputs: Any, calls: Sequence[Call]
-) -> Comparison:
+) -> FileComparison:
     """Compare a file with ``forward`` on the inputs of some calls."""
-    model, found = in_float32(model), Comparison()
+    model, found = in_float32(model), FileComparison()
     try:
         for probe in _probes(graph, model, inputs, calls):
             with without_fast_path(), on_processor(model):

@@ -16,10 +16,10 @@ import numpy as np
 from torch import nn
 
 from hetertrain._export import GRAPH, GRAPHS, WEIGHTS
-from hetertrain._export.file_figures import EXAMPLES_MIN, Measurement, can_run
+from hetertrain._export.file_figures import EXAMPLES_MIN, FileMeasurement, can_run
 from hetertrain._export.shipped import ShippedGraph
 from hetertrain._export.verdict import rounding_of, selects
-from hetertrain._sandbox.file_comparison import Comparer, Comparison
+from hetertrain._sandbox.file_comparison import FileComparer, FileComparison
 from hetertrain._sandbox.scoring import Handler, Score, differing, headline_of, pooled, score
 from hetertrain._task import Node, Task, build_model, read_tensors, read_weights, write_tensors
 from hetertrain._task.lightning.task import LightningTask
@@ -32,7 +32,7 @@ SAME = 1e-9
 
 
 @dataclass(frozen=True, slots=True)
-class HeldOut:
+class HeldOutModel:
     """A version's model, and the data on which it is evaluated."""
 
     model: nn.Module
@@ -40,7 +40,9 @@ class HeldOut:
     """For each vehicle's folder, or for the cloud: a task object, and the training examples."""
 
     @classmethod
-    def of(cls, tasks: Sequence[Task], folders: Sequence[Path | None], weights: Path) -> HeldOut:
+    def of(
+        cls, tasks: Sequence[Task], folders: Sequence[Path | None], weights: Path
+    ) -> HeldOutModel:
         """Prepare each task as a vehicle with a folder's data does; None stands for the cloud."""
         sources: list[tuple[Task, Node | None, int]] = []
         for task, folder in zip(tasks, folders, strict=True):
@@ -68,12 +70,12 @@ class HeldOut:
 def measure_files(
     folder: Path,
     doubted: Collection[str],
-    data: HeldOut,
+    data: HeldOutModel,
     *,
     inputs: Any,
     headline: Headline | None,
     keeps: Collection[str] = (),
-) -> Measurement:
+) -> FileMeasurement:
     """Measure the model files of a folder, and return the figures of the worst doubted one.
 
     Args:
@@ -95,7 +97,7 @@ def measure_files(
     headline = headline or headline_of(task, plain.metrics)
     if headline is None or headline.name not in _finite(plain.metrics):
         raise TaskError(f"evaluate returns no finite {headline.name if headline else 'metric'}")
-    usual = Measurement(
+    usual = FileMeasurement(
         file=GRAPH,
         metrics={},
         before_export=_finite(plain.metrics),
@@ -104,7 +106,7 @@ def measure_files(
         examples=plain.examples or 0,
         folders=len(data.sources) if node else 0,
     )
-    files = _Files(Comparer(data.model, inputs, (), data.score, plain), usual, keeps)
+    files = _Files(FileComparer(data.model, inputs, (), data.score, plain), usual, keeps)
     found, obstacles = files.measure(folder, doubted, has_hooks=isinstance(task, LightningTask))
     changed = [each for each in found if each.file in doubted]
     worst = max(changed or found, key=lambda each: each.loss, default=None)
@@ -119,14 +121,14 @@ def measure_files(
 
 @dataclass(frozen=True, slots=True)
 class _Files:
-    comparer: Comparer
-    usual: Measurement
+    comparer: FileComparer
+    usual: FileMeasurement
     """All that is the same for each file."""
     keeps: Collection[str]
 
     def measure(
         self, folder: Path, doubted: Collection[str], *, has_hooks: bool
-    ) -> tuple[list[Measurement], list[str]]:
+    ) -> tuple[list[FileMeasurement], list[str]]:
         """Return the figures of each file that has any, and why each that needs them has none."""
         found, obstacles = [], []
         for path in self._candidates(folder, doubted):
@@ -146,11 +148,13 @@ class _Files:
         names = sorted({*doubted, GRAPH, WEIGHTS})
         return (folder / name for name in names if (folder / name).is_file())
 
-    def _figures(self, path: Path, metrics: Mapping[str, float], rounding: str = "") -> Measurement:
+    def _figures(
+        self, path: Path, metrics: Mapping[str, float], rounding: str = ""
+    ) -> FileMeasurement:
         stated = {"file": path.name, "metrics": _finite(metrics), "rounding": rounding}
         return self.usual.model_copy(update=stated)
 
-    def _of_weights(self, path: Path) -> Measurement | None:
+    def _of_weights(self, path: Path) -> FileMeasurement | None:
         """Return None for a file that has none of the model's tensors."""
         own = read_tensors(self.comparer.model)
         if path.name != WEIGHTS and own.keys().isdisjoint(read_weights(path)[0]):
@@ -161,7 +165,7 @@ class _Files:
             raise TaskError(f"evaluate fails with it ({scored.failure})")
         return self._figures(path, scored.metrics)
 
-    def _of_graph(self, path: Path, has_hooks: bool) -> Measurement | None:
+    def _of_graph(self, path: Path, has_hooks: bool) -> FileMeasurement | None:
         """Return None for a further graph that holds a part of the model, or another step."""
         graph, rounding = ShippedGraph(path), rounding_of(path, self.comparer.model)
         compared = self.comparer.compare(graph)
@@ -182,7 +186,7 @@ class _Files:
                 return min(found, other, key=lambda each: each.loss)
         return found
 
-    def _metrics(self, graph: ShippedGraph, compared: Comparison) -> dict[str, float]:
+    def _metrics(self, graph: ShippedGraph, compared: FileComparison) -> dict[str, float]:
         """Return those metrics of a graph's evaluation that depend on its outputs."""
         plain, headline = self.comparer.plain, self.usual.headline
         if len(plain.calls) != 1:

@@ -38,7 +38,7 @@ type _Process = subprocess.Popen[bytes] | Spare
 
 
 @dataclass(slots=True)
-class Outcome:
+class StagesOutcome:
     """How far a process has come."""
 
     answer: Any = None
@@ -60,7 +60,7 @@ def run(
     *,
     is_own_code: bool = False,
     needs_torch: bool = True,
-) -> Outcome:
+) -> StagesOutcome:
     """Ask a module that calls ``serve``, with so many ``seconds`` for each stage.
 
     ``is_own_code`` says that the sandbox's code comes from this user, and not from a cloud. Only
@@ -70,7 +70,7 @@ def run(
     code = None if sandbox is None or sandbox.code is None else str(sandbox.code.absolute())
     if sys.platform != "linux" and is_own_code and sandbox is not None:
         question, sandbox = {**question, "imitated_scratch": str(sandbox.scratch.absolute())}, None
-    outcome = Outcome()
+    outcome = StagesOutcome()
     with tempfile.TemporaryFile() as asked, tempfile.TemporaryFile() as printed:
         asked.write(json.dumps({**question, "code": code, "seconds": seconds}).encode())
         asked.seek(0)
@@ -106,7 +106,7 @@ def installed_path() -> list[str]:
 
 def _follow(
     process: _Process,
-    outcome: Outcome,
+    outcome: StagesOutcome,
     on_stage: Callable[[str], object],
     seconds: float,
 ) -> bool:
@@ -222,7 +222,7 @@ class _StagesHere(Stages):
 
     def __init__(self, asked: Mapping[str, Any], on_stage: Callable[[str], object]) -> None:
         super().__init__({**asked, "code": None}, io.StringIO())
-        self.outcome, self._on_stage = Outcome(), on_stage
+        self.outcome, self._on_stage = StagesOutcome(), on_stage
 
     def begin(self, stage: str, method: object = None, remedy: str = "") -> None:
         if stage != self.outcome.stage:
@@ -238,7 +238,7 @@ class _StagesHere(Stages):
 
 def run_here(
     work: Callable[[Stages], None], question: Mapping[str, Any], on_stage: Callable[[str], object]
-) -> Outcome:
+) -> StagesOutcome:
     """Do what ``run`` does for the caller's own code, which no other process could import."""
     stages = _StagesHere(question, on_stage)
     try:

@@ -11,7 +11,7 @@ from hetertrain_core.protocol.signals.declaration import SignalInput
 from hetertrain_core.releases.release import INPUT_BYTES_MAX, pack_input
 
 
-class Declaration(BaseModel, frozen=True):
+class TaskDeclaration(BaseModel, frozen=True):
     """What a ``SignalTask`` declares with a job's parameters."""
 
     input: SignalInput
@@ -19,7 +19,7 @@ class Declaration(BaseModel, frozen=True):
     """The further signals that it reads with its default parameters, as a trainer does at first."""
 
 
-def check_declaration(task: Task, usual: Task) -> Declaration | None:
+def check_declaration(task: Task, usual: Task) -> TaskDeclaration | None:
     """Check and return a task's declaration; ``usual`` is the task with its default parameters.
 
     Raises:
@@ -34,4 +34,4 @@ def check_declaration(task: Task, usual: Task) -> Declaration | None:
             f"manifest has room for {INPUT_BYTES_MAX:,}: declare fewer signals, or shorter names"
         )
     others = sorted(by_default.columns.keys() - declared.columns.keys())
-    return Declaration(input=declared, default_signals=tuple(others))
+    return TaskDeclaration(input=declared, default_signals=tuple(others))

@@ -18,13 +18,13 @@ from pydantic import TypeAdapter, ValidationError
 
 from hetertrain._data.signal_task import declared_input
 from hetertrain._export import GRAPH
-from hetertrain._export.file_figures import Measurement, Measuring
-from hetertrain._export.verification import Verification
+from hetertrain._export.file_figures import FileMeasurement, Measuring
+from hetertrain._export.verification import ExportVerification
 from hetertrain._sandbox.built_model import ORIGIN_KEY, Beginning, Built, origin_mark, start_warm
 from hetertrain._sandbox.sandbox import Sandbox
 from hetertrain._sandbox.signature import check_names, folder_signature, model_signature
 from hetertrain._sandbox.stages import InconclusiveError, Stages, installed_path, run, serve
-from hetertrain._sandbox.task_declaration import Declaration, check_declaration
+from hetertrain._sandbox.task_declaration import TaskDeclaration, check_declaration
 from hetertrain._task import Task, find_task, load_model, load_task, personal_of
 from hetertrain._task.conversion import Conversion
 from hetertrain._task.failures import cause_of, causes
@@ -37,7 +37,7 @@ from hetertrain_core.evaluation.names import Direction
 from hetertrain_core.protocol.signals.declaration import SignalInput
 
 if TYPE_CHECKING:
-    from hetertrain._export.verdict import Verdict
+    from hetertrain._export.verdict import ExportVerdict
 
 INITIAL_MODEL = "initial.safetensors"
 EXPORTED = "exported"
@@ -80,7 +80,7 @@ def describe_task(sandbox: Sandbox | None, task: str) -> Described:
 
 def read_declaration(
     sandbox: Sandbox | None, task: str, parameters: Mapping[str, Any]
-) -> Declaration | str | None:
+) -> TaskDeclaration | str | None:
     """Return a task's declaration, the text of its fault, or None if it is not a ``SignalTask``.
     Without a ``sandbox``, the task is installed, and trusted.
 
@@ -88,7 +88,9 @@ def read_declaration(
         TaskError: the task cannot be loaded here.
     """
     answer = _ask(sandbox, task=task, declares=True, parameters=dict(parameters))
-    return _validated(TypeAdapter[Declaration | str | None](Declaration | str | None), answer)
+    return _validated(
+        TypeAdapter[TaskDeclaration | str | None](TaskDeclaration | str | None), answer
+    )
 
 
 def try_task(
@@ -178,7 +180,7 @@ def export_task(
     return scratch / EXPORTED
 
 
-def measure_task(code: Path | None, scratch: Path, plan: Measuring) -> Measurement:
+def measure_task(code: Path | None, scratch: Path, plan: Measuring) -> FileMeasurement:
     """Measure a release's files with their task's ``evaluate``, in a process that cannot change
     them. ``code`` is as for ``export_task``.
 
@@ -195,7 +197,7 @@ def measure_task(code: Path | None, scratch: Path, plan: Measuring) -> Measureme
     )
     if isinstance(answer, str):
         raise TaskError(printable(answer[:FAILURE_CHARACTERS_MAX]))
-    return _validated(TypeAdapter(Measurement), answer)
+    return _validated(TypeAdapter(FileMeasurement), answer)
 
 
 def _ask(sandbox: Sandbox | None, **question: object) -> Any:
@@ -241,7 +243,7 @@ def _answer(stages: Stages) -> None:
         model = load_model(task, Path(asked["weights"]), {})
         if asked["refuses_personal"] and (text := personal_warning(task, model)):
             raise TaskError(f"{text}. To release it anyway, give --without-metrics")
-        verification = Verification(refuses_extremes=asked["refuses_extremes"])
+        verification = ExportVerification(refuses_extremes=asked["refuses_extremes"])
         with verification.applied():
             folder = export(stages, task, model)
         del model
@@ -281,12 +283,12 @@ def _begin(stages: Stages, plan: Beginning) -> None:
 
 
 def _measure(plan: Measuring) -> dict[str, Any] | str:
-    """Return a ``Measurement`` as JSON, or why there is none."""
-    from hetertrain._sandbox.file_measuring import HeldOut, measure_files
+    """Return a ``FileMeasurement`` as JSON, or why there is none."""
+    from hetertrain._sandbox.file_measuring import HeldOutModel, measure_files
 
     folders: Sequence[Path | None] = plan.samples or [None]
     tasks = [load_task(plan.task, plan.parameters) for _ in folders]
-    data, inputs = HeldOut.of(tasks, folders, plan.weights), example_of(tasks[0])
+    data, inputs = HeldOutModel.of(tasks, folders, plan.weights), example_of(tasks[0])
     try:
         return measure_files(
             plan.folder, plan.doubted, data, inputs=inputs, headline=plan.headline, keeps=plan.keeps
@@ -320,23 +322,23 @@ def export(stages: Stages, task: Task, model: Any) -> Path:
 
 
 def judge_export(
-    task: Task, rebuild: Callable[[], Any], folder: Path, verification: Verification
-) -> Verdict:
+    task: Task, rebuild: Callable[[], Any], folder: Path, verification: ExportVerification
+) -> ExportVerdict:
     """Judge the files that a task has exported under a ``verification``.
 
     ``rebuild`` builds the version's model again, because an export may modify the one it gets.
     """
-    from hetertrain._export.verdict import Verdict, judge_files, runtime_name
+    from hetertrain._export.verdict import ExportVerdict, judge_files, runtime_name
 
     if type(task).export is Task.export:
         if verification.doubt:
-            return Verdict({GRAPH: verification.doubt})
-        return Verdict(runtime=runtime_name() if verification.digest else "")
+            return ExportVerdict({GRAPH: verification.doubt})
+        return ExportVerdict(runtime=runtime_name() if verification.digest else "")
     try:
         model = rebuild()
     except Exception:  # A task may cache its model, which its export has then converted.
         why = "export has changed the task's only model, so nothing is left to compare it with"
-        return Verdict({file.name: why for file in sorted(folder.iterdir())})
+        return ExportVerdict({file.name: why for file in sorted(folder.iterdir())})
     return judge_files(folder, model, example_of(task), verification)
 
 

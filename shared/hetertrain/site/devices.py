@@ -17,7 +17,7 @@ TORCH_MIN = "2.13"
 CPU = torch.device("cpu")
 
 
-class Choice(NamedTuple):
+class DeviceChoice(NamedTuple):
     """What a rank tells the other ranks about its device."""
 
     device: str = "cpu"
@@ -50,24 +50,24 @@ def accelerator() -> torch.device | None:
     return None if found is None or found.type == "mps" else found
 
 
-def choose(wanted: torch.device | str | None) -> Choice:
+def choose(wanted: torch.device | str | None) -> DeviceChoice:
     """Select this rank's device; ``wanted`` is the argument ``device`` of ``site.init``.
 
-    A failure is returned in ``Choice.problem``, so that the other ranks can learn of it.
+    A failure is returned in ``DeviceChoice.problem``, so that the other ranks can learn of it.
     """
     try:
         device = resolve(wanted)
         if device == CPU:
-            return Choice()
+            return DeviceChoice()
         torch.accelerator.set_device_index(device.index)
         torch.zeros(1, device=device).cpu()  # Fails if PyTorch has no kernels for this GPU.
         backend = dist.Backend.default_device_backend_map.get(device.type, "gloo")
         # Some builds for Jetson include NCCL, but it fails there on its first call.
         if hardware.is_jetson() or not dist.is_backend_available(backend):
             backend = "gloo"
-        return Choice(str(device), identity(device), backend)
+        return DeviceChoice(str(device), identity(device), backend)
     except (SettingsError, RuntimeError) as error:
-        return Choice(problem=str(error).partition("\n")[0] or type(error).__name__)
+        return DeviceChoice(problem=str(error).partition("\n")[0] or type(error).__name__)
 
 
 def resolve(wanted: torch.device | str | None) -> torch.device:
@@ -100,7 +100,7 @@ def identity(gpu: torch.device) -> str:
     return str(getattr(properties, "uuid", f"{socket.gethostname()} {gpu}"))
 
 
-def check_choices(choices: Sequence[Choice]) -> None:
+def check_choices(choices: Sequence[DeviceChoice]) -> None:
     """Raise ``SettingsError`` for the first rank that cannot use its device."""
     for rank, choice in enumerate(choices):
         if choice.problem:
@@ -110,7 +110,7 @@ def check_choices(choices: Sequence[Choice]) -> None:
             )
 
 
-def common_backend(choices: Sequence[Choice]) -> str:
+def common_backend(choices: Sequence[DeviceChoice]) -> str:
     """Return the back end of the default group, which DDP and FSDP2 use.
 
     A GPU's own back end, such as NCCL, needs every rank to have that back end and a separate GPU.

@@ -43,7 +43,7 @@ class Weight:
 
 
 @dataclass(frozen=True, slots=True)
-class Layer:
+class LayerSizes:
     """A layer's sizes for one micro-batch."""
 
     name: str
@@ -53,7 +53,7 @@ class Layer:
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
+class RankLink:
     """The connection of two ranks, while both send."""
 
     bits_per_second: float
@@ -74,7 +74,7 @@ class Device:
     forward_seconds: tuple[float, ...]
     """Of each layer, for one micro-batch."""
     backward_seconds: tuple[float, ...]
-    links: tuple[Link, ...]
+    links: tuple[RankLink, ...]
     """To each rank; the entry of its own rank is not used."""
     agent_bytes: int = 0
     """What an agent of its own would take from ``memory_bytes``."""
@@ -86,7 +86,7 @@ class Device:
 class Profile:
     """A model on a site's devices, which are in the order of their ranks."""
 
-    layers: tuple[Layer, ...]
+    layers: tuple[LayerSizes, ...]
     weights: tuple[Weight, ...]
     devices: tuple[Device, ...]
     micro_batch_examples: int = 1

@@ -28,10 +28,10 @@ from hetertrain.site import batches, devices, ranks
 from hetertrain.site.batches import Batch, Loss
 from hetertrain.site.plan import (
     Device,
-    Layer,
-    Link,
+    LayerSizes,
     Plan,
     Profile,
+    RankLink,
     Weight,
     check_request,
     make_plan,
@@ -138,16 +138,16 @@ def profile_node(
         own = replace(own, batch_seconds=seconds if fits else None)
     on_progress(1.0)
     sizes = tuple(
-        Layer(type(layer).__name__, each.output_bytes, each.saved_bytes)
+        LayerSizes(type(layer).__name__, each.output_bytes, each.saved_bytes)
         for layer, each in zip(layers, passes, strict=True)
     )
     return Profile(ranks.broadcast(sizes), weights, tuple(ranks.all_gather(own)), size)
 
 
-def measure_links(device: torch.device) -> tuple[Link, ...]:
+def measure_links(device: torch.device) -> tuple[RankLink, ...]:
     """Return this rank's link to each rank. Disjoint pairs measure at the same time."""
     rank, count = dist.get_rank(), dist.get_world_size()
-    links = [Link(math.inf)] * count
+    links = [RankLink(math.inf)] * count
     for turn in range(count):
         if (peer := (turn - rank) % count) != rank:
             links[peer] = _measure_link(peer, device)
@@ -155,7 +155,7 @@ def measure_links(device: torch.device) -> tuple[Link, ...]:
     return tuple(links)
 
 
-def _measure_link(peer: int, device: torch.device) -> Link:
+def _measure_link(peer: int, device: torch.device) -> RankLink:
     def exchange(sent: torch.Tensor) -> tuple[float, torch.Tensor]:
         """Time the way that activations take, with the copies to and from host memory."""
         received, began = torch.empty_like(sent, device="cpu"), _now(device)
@@ -179,7 +179,7 @@ def _measure_link(peer: int, device: torch.device) -> Link:
     while size < PROBE_BYTES_MAX and seconds(size, 1) < PROBE_SECONDS + latency:
         size *= 2
     whole = seconds(size, REPEATS)
-    return Link(8 * size / max(whole - latency, whole / 2), latency)
+    return RankLink(8 * size / max(whole - latency, whole / 2), latency)
 
 
 @dataclass(frozen=True, slots=True)

@@ -93,7 +93,7 @@ def init(
         prefix = _agree_on_prefix(store, rank, size)
         store = dist.PrefixStore(prefix, store)  # type: ignore[attr-defined]  # public
         store.set(f"device/{rank}", json.dumps(choice))
-        choices = [devices.Choice(*json.loads(store.get(f"device/{r}"))) for r in range(size)]
+        choices = [devices.DeviceChoice(*json.loads(store.get(f"device/{r}"))) for r in range(size)]
         devices.check_choices(choices)
         backend = devices.common_backend(choices)
         dist.init_process_group(

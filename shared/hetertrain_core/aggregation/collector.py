@@ -14,7 +14,7 @@ from hetertrain_core.aggregation.pacing.members import Members
 from hetertrain_core.learning.policy import Statistics, SyncPolicy, WeightPolicy
 from hetertrain_core.learning.recipe import RECIPE, Recipe
 from hetertrain_core.protocol.exclusions import LEFT_OUT
-from hetertrain_core.protocol.messages import Content, Outcome, Reason, Update, Verdict
+from hetertrain_core.protocol.messages import Content, Reason, Update, UpdateOutcome, Verdict
 
 
 @dataclass(slots=True, kw_only=True)
@@ -57,7 +57,7 @@ class Collector:
         """Remember what became of a content of a member, whose newest work is on a version."""
         self.seen.note(verdict)
         self.members.flush(content.node, content.sync)
-        if verdict.outcome is Outcome.MERGED:
+        if verdict.outcome is UpdateOutcome.MERGED:
             self.members.worked(content.node, base_version)
 
     def laggards(self, version: int) -> tuple[str, ...]:

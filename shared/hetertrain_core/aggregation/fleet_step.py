@@ -18,7 +18,7 @@ from hetertrain_core.aggregation.momentum import (
     MOMENTUM,
     TURN_MOMENTUM,
     TURNS,
-    Block,
+    MatrixBlock,
     Together,
     cosine,
     push,
@@ -49,7 +49,7 @@ def fleet_step(
     delta: Vector,
     state: State,
     phase: Together | Apart,
-    blocks: Sequence[Block] = (),
+    blocks: Sequence[MatrixBlock] = (),
     recipe: Recipe = RECIPE,
 ) -> State:
     """Move a model's parameters in place.

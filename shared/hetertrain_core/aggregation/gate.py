@@ -20,9 +20,9 @@ from hetertrain_core.protocol.messages import (
     DETAIL_CHARACTERS_MAX,
     Begin,
     Content,
-    Outcome,
     Reason,
     Update,
+    UpdateOutcome,
     Verdict,
 )
 
@@ -208,7 +208,7 @@ class Gate:
 
 
 def _refuse(
-    outcome: Outcome,
+    outcome: UpdateOutcome,
     content: Content | Begin,
     reason: Reason,
     detail: str,
@@ -230,15 +230,15 @@ def _refuse(
     )
 
 
-reject = partial(_refuse, Outcome.REJECTED)
-quarantine = partial(_refuse, Outcome.QUARANTINED)
+reject = partial(_refuse, UpdateOutcome.REJECTED)
+quarantine = partial(_refuse, UpdateOutcome.QUARANTINED)
 
 
 def accept(content: Content) -> Verdict:
     """Return the verdict on what was merged."""
-    return Verdict(node=content.node, seq=content.seq, outcome=Outcome.MERGED)
+    return Verdict(node=content.node, seq=content.seq, outcome=UpdateOutcome.MERGED)
 
 
 def duplicate(content: Content) -> Verdict:
     """Return the verdict on what was merged before."""
-    return Verdict(node=content.node, seq=content.seq, outcome=Outcome.DUPLICATE)
+    return Verdict(node=content.node, seq=content.seq, outcome=UpdateOutcome.DUPLICATE)

@@ -57,7 +57,7 @@ class Together:
 
 
 @dataclass(frozen=True, slots=True)
-class Block:
+class MatrixBlock:
     """Some rows and columns of a tensor, seen as a matrix with no more rows than columns."""
 
     place: slice
@@ -73,7 +73,7 @@ class Block:
         return (matrix.T if len(matrix) > matrix.shape[1] else matrix)[self.rows, self.columns]
 
 
-def blocks_of(places: Iterable[TensorPlace]) -> tuple[Block, ...]:
+def blocks_of(places: Iterable[TensorPlace]) -> tuple[MatrixBlock, ...]:
     """Split a model's shared parameters into blocks; tied tensors count once. A tensor's first
     dimension is one side of its matrix, and all other dimensions are the other.
     """
@@ -86,11 +86,11 @@ def blocks_of(places: Iterable[TensorPlace]) -> tuple[Block, ...]:
             rows, columns = sorted((first, tensor.size // first))
             width = COLUMNS_MAX if rows > 1 else ROWS_MAX * COLUMNS_MAX
             parts = product(_split(rows, ROWS_MAX), _split(columns, width))
-            blocks += [Block(place, first, *part, normalised_values) for part in parts]
+            blocks += [MatrixBlock(place, first, *part, normalised_values) for part in parts]
     return tuple(blocks)
 
 
-def unnormalised(blocks: Iterable[Block]) -> tuple[Block, ...]:
+def unnormalised(blocks: Iterable[MatrixBlock]) -> tuple[MatrixBlock, ...]:
     """Return the blocks for a model whose BatchNorm has fixed statistics, and so is only affine."""
     return tuple(replace(each, normalised_values=0) for each in blocks)
 
@@ -105,7 +105,7 @@ def push(
     delta: Vector,
     state: State,
     cut: Together,
-    blocks: Sequence[Block],
+    blocks: Sequence[MatrixBlock],
     rules: ServerStep = RECIPE.server_step,
 ) -> State:
     """Add the momentum to a model in place.
@@ -151,7 +151,7 @@ def push(
 
 
 def push_turns(
-    weights: Vector, delta: Vector, state: State, blocks: Sequence[Block], rules: ServerStep
+    weights: Vector, delta: Vector, state: State, blocks: Sequence[MatrixBlock], rules: ServerStep
 ) -> State:
     """Add the momentum of turns to a model in place; arguments and result are as for ``push``.
 

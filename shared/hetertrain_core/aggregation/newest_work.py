@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from hetertrain_core.aggregation.gate import Seen
 from hetertrain_core.aggregation.update import Contribution
-from hetertrain_core.protocol.messages import Outcome, Update, Verdict
+from hetertrain_core.protocol.messages import Update, UpdateOutcome, Verdict
 
 STATE_COPIED = "state_copied"
 """The name of such a node's entry in the job's history, of its event, and of the alert."""
@@ -33,10 +33,12 @@ class Work(NamedTuple):
         """Return the identity of an update in a run."""
         return cls(update.node, run_id, update.base_version, update.seq)
 
-    def notice(self, outcome: Outcome) -> Verdict:
+    def notice(self, outcome: UpdateOutcome) -> Verdict:
         """Return the entry for the job's history when this work has revealed copied state."""
         fate = (
-            "was merged" if outcome is Outcome.MERGED else "was dropped, as a copy may have sent it"
+            "was merged"
+            if outcome is UpdateOutcome.MERGED
+            else "was dropped, as a copy may have sent it"
         )
         return Verdict(
             node=self.node,

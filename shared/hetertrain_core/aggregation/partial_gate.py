@@ -22,7 +22,7 @@ import numpy as np
 
 from hetertrain_core.aggregation.gate import EXAMPLES_MAX, STEPS_MAX, Gate, quarantine
 from hetertrain_core.aggregation.relay import read_partial
-from hetertrain_core.aggregation.update import Contribution, Group, Partial
+from hetertrain_core.aggregation.update import BaseGroup, Contribution, Partial
 from hetertrain_core.learning.algorithm import norm_limit
 from hetertrain_core.learning.policy import EXAMPLES_CAP_FIRST, Statistics
 from hetertrain_core.learning.recipe import RECIPE, Recipe
@@ -114,7 +114,7 @@ def believable(claimed: Statistics, known: Mapping[int, Statistics]) -> Statisti
     )
 
 
-def _usual_then(group: Group, known: Mapping[int, Statistics]) -> Statistics:
+def _usual_then(group: BaseGroup, known: Mapping[int, Statistics]) -> Statistics:
     """Return what was usual at a forgotten version, as far as its sums tell."""
     return believable(Statistics(min(max(1, group.examples_cap), EXAMPLES_MAX)), known)
 
@@ -132,14 +132,14 @@ def _refuse_contributions(
     return None
 
 
-def _refuse_cap(base: int, group: Group, usual: Statistics) -> Refusal | None:
+def _refuse_cap(base: int, group: BaseGroup, usual: Statistics) -> Refusal | None:
     """Insist on the cap of examples that the base version had."""
     if group.examples_cap == usual.examples_cap:
         return None
     return Reason.PARTIAL, f"a cap of {group.examples_cap} is not that of base version {base}"
 
 
-def _refuse_sums(base: int, group: Group, num_updates: int, limit: float) -> Refusal | None:
+def _refuse_sums(base: int, group: BaseGroup, num_updates: int, limit: float) -> Refusal | None:
     if group.peak() > num_updates * limit:
         return Reason.TOO_LARGE, f"a sum of base {base} is over {num_updates} times {limit:g}"
     return None

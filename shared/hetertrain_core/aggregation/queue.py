@@ -72,7 +72,7 @@ class Queued:
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class BatchLimits:
     """What a batch may have, at the least one update."""
 
     num_bases: int
@@ -104,7 +104,7 @@ class UpdateQueue:
         self.num_bytes += queued.num_bytes
         self.num_chained += queued.step.is_chained
 
-    def exceeds(self, limits: Limits) -> bool:
+    def exceeds(self, limits: BatchLimits) -> bool:
         """Tell whether more waits than one batch takes."""
         return len(self.updates) > 1 and (
             len(self.updates) > limits.num_updates
@@ -113,7 +113,9 @@ class UpdateQueue:
             or self.num_bytes > limits.num_bytes
         )
 
-    def take(self, limits: Limits, among: Iterable[Queued] | None = None) -> tuple[Queued, ...]:
+    def take(
+        self, limits: BatchLimits, among: Iterable[Queued] | None = None
+    ) -> tuple[Queued, ...]:
         """Take out the next batch: of the oldest base versions, each in the order of arrival. It is
         chosen ``among`` these updates, or by default among all.
         """
@@ -136,7 +138,7 @@ class UpdateQueue:
         self.remove(batch)
         return tuple(batch)
 
-    def take_chain(self, limits: Limits) -> tuple[Queued, ...]:
+    def take_chain(self, limits: BatchLimits) -> tuple[Queued, ...]:
         """Take out the chained updates, in the order of arrival. They go as one move, so neither
         their bytes nor their base versions matter.
         """

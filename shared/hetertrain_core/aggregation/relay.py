@@ -15,8 +15,8 @@ from hetertrain_core.aggregation.update import (
     CONTRIBUTIONS_MAX,
     DELTA_MAX,
     GROUPS_MAX,
+    BaseGroup,
     Contribution,
-    Group,
     Partial,
     slots_for,
 )
@@ -125,7 +125,7 @@ def read_partial(sums: PartialSums, num_parameters: int) -> Partial:
     if any(not 0 < item.mass <= item.examples or item.steps < 1 for item in items):
         raise FrameError("content", "a contribution without mass, examples or steps")
     partial = Partial(
-        {version: Group(cap, groups[i]) for i, (version, cap) in enumerate(sums.groups)},
+        {version: BaseGroup(cap, groups[i]) for i, (version, cap) in enumerate(sums.groups)},
         np.asarray(sums.integers, np.int64),
         {(item.node, item.seq): item for item in items},
     )

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain_core.aggregation.fleet_step import Phase, agreement, fleet_step, without_momentum
-from hetertrain_core.aggregation.momentum import Block, blocks_of, unnormalised
+from hetertrain_core.aggregation.momentum import MatrixBlock, blocks_of, unnormalised
 from hetertrain_core.base.errors import StrategyError
 from hetertrain_core.learning.layout import Marks, Role, TensorPlace, Vector
 from hetertrain_core.learning.recipe import RECIPE, Recipe
@@ -31,7 +31,7 @@ class ServerOptimizer:
     """Marks what is no parameter; None: all are."""
     state: State = field(default_factory=dict)
     """Replaced by each step and never written to, so another thread may save it."""
-    blocks: tuple[Block, ...] | None = None
+    blocks: tuple[MatrixBlock, ...] | None = None
     """The parameters as ``auto`` pushes them; None: the model is one vector."""
     has_fixed_statistics: bool = False
     """Whether the model is pushed like one without BatchNorm; each cut sets it."""

@@ -46,7 +46,7 @@ class AggregationTerms:
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class UpdateSample:
     """What a node's newest update was like."""
 
     version: int
@@ -64,7 +64,7 @@ class Sample:
 class FleetStatistics:
     """The newest sample of each node, and their medians."""
 
-    samples: dict[str, Sample] = field(default_factory=dict)
+    samples: dict[str, UpdateSample] = field(default_factory=dict)
     mean_discount: float = 1.0
     """The running mean of s(lag): a fleet's usual lag counts as 1."""
     ceiling: float = 0.0
@@ -101,7 +101,7 @@ class FleetStatistics:
         newest = {item.node: item for item in partial.in_order()}
         for node, item in newest.items():
             terms = item.examples, item.norm, item.covers, item.steps
-            self.samples[node] = Sample(version, *terms, agreement or 0.0)
+            self.samples[node] = UpdateSample(version, *terms, agreement or 0.0)
         oldest = version - max_lag
         self.samples = {
             node: sample for node, sample in self.samples.items() if sample.version >= oldest
@@ -213,7 +213,9 @@ class FleetStatistics:
     ) -> FleetStatistics:
         """Rebuild from ``to_plain``."""
         known = {
-            node: Sample(version, examples, norm, tuple(rest[0]) if rest else WHOLE, *rest[1:])
+            node: UpdateSample(
+                version, examples, norm, tuple(rest[0]) if rest else WHOLE, *rest[1:]
+            )
             for node, (version, examples, norm, *rest) in samples.items()
         }
         return cls(known, mean_discount, ceiling)

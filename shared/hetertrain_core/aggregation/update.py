@@ -130,7 +130,7 @@ def blocks(
 
 
 @dataclass(slots=True)
-class Group:
+class BaseGroup:
     """The weighted sum of the deltas that started from one version."""
 
     examples_cap: int
@@ -167,7 +167,7 @@ class Group:
 class Partial:
     """The weighted sum of many updates: a commutative monoid under ``absorb``."""
 
-    groups: dict[int, Group] = field(default_factory=dict)
+    groups: dict[int, BaseGroup] = field(default_factory=dict)
     integers: Integers | None = None
     contributions: dict[tuple[str, int], Contribution] = field(default_factory=dict)
     moves: dict[str, NDArray[np.float64]] = field(default_factory=dict)
@@ -204,7 +204,7 @@ class Partial:
         self.slots += slots
         group = self.groups.get(update.base_version)
         if group is None:
-            group = Group(statistics.examples_cap, np.zeros(delta.size, np.int64))
+            group = BaseGroup(statistics.examples_cap, np.zeros(delta.size, np.int64))
             self.groups[update.base_version] = group
         weight = statistics.weight(update.examples, delta.norm(), recipe)
         codec.add_into(group.sums, delta, weight)
@@ -230,7 +230,7 @@ class Partial:
         for version, theirs in other.groups.items():
             mine = self.groups.get(version)
             if mine is None:
-                self.groups[version] = Group(theirs.examples_cap, theirs.sums.copy())
+                self.groups[version] = BaseGroup(theirs.examples_cap, theirs.sums.copy())
             else:
                 assert mine.examples_cap == theirs.examples_cap, "one base version has one cap"
                 mine.sums += theirs.sums

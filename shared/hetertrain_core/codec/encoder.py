@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from hetertrain_core.base.errors import PayloadError
 from hetertrain_core.codec.balance import Balanced, Tensor, balance
 from hetertrain_core.codec.indices import SIZE_MAX
-from hetertrain_core.codec.levels import LEVEL_MAX, Block, kind_for, write_block
+from hetertrain_core.codec.levels import LEVEL_MAX, LevelBlock, kind_for, write_block
 from hetertrain_core.codec.payload import (
     FLOAT_BYTES,
     LARGEST,
@@ -116,7 +116,7 @@ def encode(
 
 def _without_levels(size: int, scales: Scales | None) -> Encoded:
     none = np.empty(0, np.int32), np.empty(0, np.int8)
-    blocks = tuple(Block(run.stop - run.start, *none) for run in runs(size)) if scales else ()
+    blocks = tuple(LevelBlock(run.stop - run.start, *none) for run in runs(size)) if scales else ()
     return _written(Decoded(size, None, blocks, scales=scales))
 
 
@@ -256,7 +256,7 @@ def _encode_with(delta: Floats, step: np.float32, shift: float, *, with_grids: b
     return _written(Decoded(delta.size, None, blocks, float(step), shift, scales=scales))
 
 
-def _quantise(values: NDArray[np.float32], step: np.float32) -> Block:
+def _quantise(values: NDArray[np.float32], step: np.float32) -> LevelBlock:
     """Return the levels of a block."""
     least = np.float32((1 - ROUNDING) * step).view(np.uint32)
     is_kept, most = np.empty(values.size, np.bool_), np.uint32(0)
@@ -269,12 +269,12 @@ def _quantise(values: NDArray[np.float32], step: np.float32) -> Block:
     if np.count_nonzero(is_kept) < SPARSE_SHARE * values.size:
         places = np.flatnonzero(is_kept)
         levels = _levels(values[places], step).astype(kind)
-        return Block(values.size, places.astype(np.int32), levels)
+        return LevelBlock(values.size, places.astype(np.int32), levels)
     levels = np.empty(values.size, kind)
     for start in range(0, values.size, RUN_VALUES):
         run = slice(start, start + RUN_VALUES)
         np.copyto(levels[run], _levels(values[run], step), casting="unsafe")
-    return Block(values.size, None, levels)
+    return LevelBlock(values.size, None, levels)
 
 
 def _levels(values: NDArray[np.float32], step: np.float32) -> NDArray[np.float32]:

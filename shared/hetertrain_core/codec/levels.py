@@ -44,7 +44,7 @@ Levels = NDArray[np.signedinteger[Any]]
 
 
 @dataclass(frozen=True, slots=True)
-class Block:
+class LevelBlock:
     """Levels of some neighbouring values."""
 
     size: int
@@ -77,7 +77,7 @@ class _Writer:
         self.parts.append(np.packbits(flags, bitorder="little").tobytes())
 
 
-def write_block(block: Block) -> bytes:
+def write_block(block: LevelBlock) -> bytes:
     """Return a block as bytes."""
     writer, levels, width = _Writer(), block.levels, 0
     if block.places is None:
@@ -201,7 +201,7 @@ class Reader:
             found[over] = halves << 1 | low
         return found
 
-    def block(self, size: int) -> Block:
+    def block(self, size: int) -> LevelBlock:
         """Read a block of ``size`` levels.
 
         Raises:
@@ -213,7 +213,7 @@ class Reader:
         base = self._base(width, size) if width else None
         places = self._places(size)
         if base is not None and not places.size:
-            return Block(size, None, base)
+            return LevelBlock(size, None, base)
         signs = 1 - 2 * self._bits(places.size).view(np.int8)
         magnitudes = self._magnitudes(places.size)
         if width:
@@ -224,10 +224,10 @@ class Reader:
         kind = kind_for(largest)
         levels = magnitudes.astype(kind) * signs
         if base is None:
-            return Block(size, places.astype(np.int32), levels)
+            return LevelBlock(size, places.astype(np.int32), levels)
         base = base.astype(kind, copy=False)
         base[places] = levels
-        return Block(size, None, base)
+        return LevelBlock(size, None, base)
 
     def _base(self, width: int, size: int) -> Levels:
         frame, num_bytes = self._take(self._number()), -(-size * width // 8)

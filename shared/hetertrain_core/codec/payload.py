@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 
 from hetertrain_core.base.errors import NonFiniteError, PayloadError
 from hetertrain_core.codec.indices import SIZE_MAX
-from hetertrain_core.codec.levels import Block, Levels, Reader
+from hetertrain_core.codec.levels import LevelBlock, Levels, Reader
 from hetertrain_core.codec.scales import NO_GRID, Scales, read_scales
 
 CODEC_VERSION, SCALED_VERSION = 1, 3
@@ -101,7 +101,7 @@ class Decoded:
     size: int
     floats: NDArray[np.float32] | None = None
     """All values, where they are exact."""
-    blocks: tuple[Block, ...] = ()
+    blocks: tuple[LevelBlock, ...] = ()
     """Else their levels; none: all are zero."""
     step: float = 0.0
     shift: float = 0.0

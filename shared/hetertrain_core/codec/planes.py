@@ -74,7 +74,7 @@ def near(
     return result
 
 
-class Source:
+class PlaneSource:
     """A model on offer; nobody may write to its vector."""
 
     def __init__(self, vector: Floats) -> None:
@@ -103,7 +103,7 @@ class Source:
         return np.packbits(points & (1 << (stage - 1)) != 0, bitorder="little").tobytes()
 
 
-class Replica:
+class PlaneReplica:
     """Turns the model in ``vector`` into a source's, in place."""
 
     def __init__(self, vector: Memory, first_stage: int = INDEX) -> None:
@@ -122,7 +122,7 @@ class Replica:
         return bool(self.stages.min() == DONE)
 
     def write(self, stage: int, segments: Segments, content: bytes | memoryview) -> bool:
-        """Apply what ``Source.read`` returned; return whether any segment needed this stage.
+        """Apply what ``PlaneSource.read`` returned; return whether any segment needed this stage.
 
         Raises:
             PayloadError: the content has the wrong length, or a segment does not exist.

@@ -62,7 +62,7 @@ class Probed(Result):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Evidence:
+class OutlierEvidence:
     """One node's result for one version, beside the fleet's medians."""
 
     version: int
@@ -116,7 +116,7 @@ def agreement(headline: Headline, value: float, chance: float) -> float | None:
 
 def compare(
     headline: Headline, results: Iterable[Result], watched: Collection[str] = ()
-) -> dict[str, Evidence]:
+) -> dict[str, OutlierEvidence]:
     """Compare each node's result for one version with the fleet's medians.
 
     The ``watched`` nodes are judged, but are no part of the medians: in a large fleet, the known
@@ -152,7 +152,7 @@ def compare(
                 differs, is_unrelated = _judge(headline, own, usual, factor, worst_factor)
             elif result.agreement >= USUAL_AGREEMENT_MIN:
                 differs = False
-        evidence[result.node] = Evidence(
+        evidence[result.node] = OutlierEvidence(
             version=result.version,
             metric=headline.name,
             value=value,

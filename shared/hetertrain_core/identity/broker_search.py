@@ -22,7 +22,7 @@ from hetertrain_core.identity.known_brokers import BrokerAddress, KnownBrokers, 
 from hetertrain_core.identity.security import rewrite
 from hetertrain_core.transport.backoff import seconds_max
 from hetertrain_core.transport.endpoint import Endpoint
-from hetertrain_core.transport.search import Failure, Searched
+from hetertrain_core.transport.search import ConnectFailure, Searched
 
 START_SECONDS = (2.0, 10.0)
 """When a node that has not been connected yet first asks. Vehicles start at different times."""
@@ -113,7 +113,7 @@ class BrokerSearch:
         self._has_warned = is_retired
         return is_retired and self._is_following
 
-    def failed(self, failure: Failure) -> Searched:
+    def failed(self, failure: ConnectFailure) -> Searched:
         """Note an attempt that failed, and ask the API if that is due."""
         now, error, before = time.monotonic(), failure.error, self._candidates()
         count = self._refusals.get(failure.endpoint, (0, 0.0))[0] + 1

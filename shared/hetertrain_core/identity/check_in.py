@@ -63,7 +63,7 @@ class CloudTime(BaseModel):
     seconds: Count = Field(description="since 1970")
 
 
-class ShardJob(BaseModel):
+class CellJob(BaseModel):
     """A job, as a shard needs to know it."""
 
     name: Name
@@ -75,7 +75,7 @@ class Instructions(BaseModel):
     """What a shard is to do."""
 
     is_to_drain: bool
-    jobs: list[ShardJob] = Field(description="all jobs, the running ones first")
+    jobs: list[CellJob] = Field(description="all jobs, the running ones first")
     broker_host: str = Field(min_length=1, max_length=253, description="the cloud's broker")
     broker_port: Annotated[int, Field(ge=1, le=65535)]
     broker_websocket_path: Text | None

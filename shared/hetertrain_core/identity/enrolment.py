@@ -35,7 +35,7 @@ from hetertrain_core.base.logging import get_logger
 from hetertrain_core.base.retry import retry_seconds
 from hetertrain_core.identity.fleet_key import NOTHING_SAID, FleetKeyChoice
 from hetertrain_core.identity.issued import (
-    Enrolment,
+    VerifiedEnrolment,
     holder_names,
     to_pem,
     verify_address,
@@ -235,7 +235,7 @@ def _stored_settings(directory: Path, role: str) -> dict[str, Any]:
 def write_enrolment(
     directory: Path,
     url: str,
-    enrolment: Enrolment,
+    enrolment: VerifiedEnrolment,
     job: str | None,
     fleet_key: str | None = None,
 ) -> Enrolled:

@@ -25,7 +25,7 @@ AUTHORITY_NAME = "Heter-Train fleet authority"
 """The common name of a fleet CA that the cloud has created itself."""
 
 
-class Enrolment(BaseModel, frozen=True, defer_build=True):
+class VerifiedEnrolment(BaseModel, frozen=True, defer_build=True):
     """An enrolment, as ``verify_enrolment`` returns it. Both certificates are in PEM."""
 
     node: Name
@@ -68,14 +68,14 @@ def verify_enrolment(
     node: str,
     role: str,
     key: CertificatePublicKeyTypes,
-) -> Enrolment:
+) -> VerifiedEnrolment:
     """Return an enrolment if the CA with this fingerprint has certified this node, role and key.
 
     Raises:
         CredentialError: the answer is malformed, or is not the one that was requested.
     """
     try:
-        found = Enrolment.model_validate(answer)
+        found = VerifiedEnrolment.model_validate(answer)
     except ValidationError as error:
         raise _malformed("the enrolment", error) from error
     authority = pinned_authority(found.authority, fingerprint)

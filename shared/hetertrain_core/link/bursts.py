@@ -25,7 +25,7 @@ POLL_SECONDS = 0.01
 
 
 @dataclass(slots=True, eq=False)
-class Offer:
+class ContentOffer:
     """A content that nodes of the tier may ask for."""
 
     begin: Begin
@@ -62,7 +62,7 @@ class Offer:
 class Bursts:
     """One content on its way to the nodes of one tier."""
 
-    offer: Offer
+    offer: ContentOffer
     tier: Tier
     nodes: Iterable[str]
     """The nodes that are there to take it."""

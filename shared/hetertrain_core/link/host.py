@@ -53,7 +53,7 @@ class Host:
         on_event: Callable[[mqtt.Event], None],
         *,
         will: Outgoing | None = None,
-        claim: mqtt.Guard | None = None,
+        claim: mqtt.InstanceGuard | None = None,
         bits_per_second: int | None = None,
     ) -> mqtt.Connection:
         """Return a connection that has not started. ``bits_per_second`` limits each direction."""

@@ -31,7 +31,7 @@ _CORRELATED_GAIN = 3.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Schedule:
+class ReportSchedule:
     """How a fleet's reports are divided among versions."""
 
     batch: int
@@ -43,18 +43,18 @@ class Schedule:
 
 def plan_schedule(
     vehicles: int, reports: int, *, versions: int, batch_min: int = BATCH_MIN, blt: bool
-) -> Schedule:
+) -> ReportSchedule:
     """Divide the reports of a fleet; a small one gets fewer ``versions`` than it asks for."""
     total = int(USED_SHARE * reports * vehicles)
     batch = max(batch_min, min(total // versions, int(USED_SHARE * vehicles), BATCH_MAX))
     versions = max(1, min(versions, total // batch))
     # Half of the mean gap, so that half of the fleet may be invited at any time.
     gap = min(versions, math.ceil(vehicles / batch / 2)) if blt else None
-    return Schedule(batch=batch, versions=versions, gap=gap)
+    return ReportSchedule(batch=batch, versions=versions, gap=gap)
 
 
 def default_server_rate(
-    terms: Terms, schedule: Schedule, *, has_first_defaults: bool = False
+    terms: Terms, schedule: ReportSchedule, *, has_first_defaults: bool = False
 ) -> float:
     """Return a first server rate that suits the noise; ``hetertrain try`` finds a better one.
 

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from hetertrain_core.base.errors import PrivacyError
-from hetertrain_core.privacy.plan import LEVELS, Plan
+from hetertrain_core.privacy.plan import LEVELS, PrivacyPlan
 from hetertrain_core.privacy.reports import WORD, Envelope, Report
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def quantise(values: ArrayLike, clip: float) -> NDArray[np.int64]:
     return levels if is_bounded else np.zeros_like(levels)
 
 
-def make_report(plan: Plan, node: str, number: int, values: ArrayLike) -> Report:
+def make_report(plan: PrivacyPlan, node: str, number: int, values: ArrayLike) -> Report:
     """Return the report of a vector of shape ``(size,)``, with a fresh mask.
 
     This charges no budget: a vehicle reports through its ``PrivacyBudget``.
@@ -74,7 +74,7 @@ def make_report(plan: Plan, node: str, number: int, values: ArrayLike) -> Report
     return Report(plan=plan.digest, envelope=envelope, masked=masked.tobytes())
 
 
-def blank_batch(plan: Plan) -> list[Report]:
+def blank_batch(plan: PrivacyPlan) -> list[Report]:
     """Return the smallest batch of zeros, under new names that begin with ``blank-``.
 
     Its sum is the batch's noise alone. Anybody can seal such reports, and ε already allows for it.
@@ -83,7 +83,7 @@ def blank_batch(plan: Plan) -> list[Report]:
     return [make_report(plan, f"{prefix}-{n}", 1, zeros) for n in range(plan.terms.batch_min)]
 
 
-def open_envelope(plan: Plan, envelope: Envelope, key: X25519PrivateKey) -> bytes:
+def open_envelope(plan: PrivacyPlan, envelope: Envelope, key: X25519PrivateKey) -> bytes:
     """Return the seed in an envelope; empty: it was not sealed for this plan, node and number."""
     from cryptography.exceptions import InvalidTag
 
@@ -103,7 +103,7 @@ def mask_of(seed: bytes, size: int) -> NDArray[np.uint32]:
     return np.frombuffer(stream.update(bytes(WORD.itemsize * size)), WORD)
 
 
-def _info(plan: Plan, node: str, number: int) -> bytes:
+def _info(plan: PrivacyPlan, node: str, number: int) -> bytes:
     return LABEL + bytes.fromhex(plan.digest) + number.to_bytes(4, "big") + node.encode()
 
 

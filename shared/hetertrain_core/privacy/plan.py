@@ -192,7 +192,7 @@ class PlanBody(Record):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class PrivacyPlan:
     """A plan whose signature ``read_plan`` has verified. Anybody can sign one: compare
     ``fingerprint`` with that of the key holder whom you trust.
     """
@@ -210,7 +210,7 @@ class Plan:
         return sha256(self.signer)
 
 
-def read_plan(encoded: bytes) -> Plan:
+def read_plan(encoded: bytes) -> PrivacyPlan:
     """Read a plan, and verify that the key it names has signed it.
 
     Raises:
@@ -221,4 +221,4 @@ def read_plan(encoded: bytes) -> Plan:
     signed = Signed.decode(encoded)
     body = PlanBody.decode(signed.body)
     signed.verify(LABEL, body.signer)
-    return Plan(**dict(body), digest=sha256(signed.body), encoded=bytes(encoded))
+    return PrivacyPlan(**dict(body), digest=sha256(signed.body), encoded=bytes(encoded))

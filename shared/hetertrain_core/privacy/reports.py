@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from hetertrain_core.base.errors import PrivacyError
-from hetertrain_core.privacy.plan import LEVELS, SIZE_MAX, Plan
+from hetertrain_core.privacy.plan import LEVELS, SIZE_MAX, PrivacyPlan
 from hetertrain_core.privacy.records import Record, Sha256, Signed
 from hetertrain_core.protocol.messages import Count, Name
 
@@ -58,12 +58,12 @@ class Report(Record):
     masked: Words
     """``size`` words of 32 bits."""
 
-    def fits(self, plan: Plan) -> bool:
+    def fits(self, plan: PrivacyPlan) -> bool:
         """Tell whether it names this plan and has its size. Its values cannot be checked."""
         return self.plan == plan.digest and len(self.masked) == WORD.itemsize * plan.terms.size
 
 
-class Refusal(Record):
+class RefusedEnvelope(Record):
     """An envelope that cannot be in a batch, and why."""
 
     envelope: Envelope
@@ -81,7 +81,7 @@ class Refusal(Record):
 class BatchError(PrivacyError):
     """A batch has envelopes that are refused. Nothing was opened, and no report is used up."""
 
-    def __init__(self, refusals: Sequence[Refusal]) -> None:
+    def __init__(self, refusals: Sequence[RefusedEnvelope]) -> None:
         more = f"; and {len(refusals) - 3} more" if len(refusals) > 3 else ""
         super().__init__("envelopes_refused", "; ".join(map(str, refusals[:3])) + more)
         self.refusals = tuple(refusals)
@@ -116,7 +116,7 @@ class Answer:
     encoded: bytes = field(compare=False, repr=False)
 
 
-def read_answer(plan: Plan, encoded: bytes) -> Answer:
+def read_answer(plan: PrivacyPlan, encoded: bytes) -> Answer:
     """Read an answer, and verify that the plan's key holder has signed it for this plan.
 
     Raises:
@@ -138,7 +138,7 @@ def batch_digest(envelopes: Iterable[Envelope]) -> str:
     return hasher.hexdigest()
 
 
-def batch_sum(plan: Plan, reports: Sequence[Report], answer: Answer) -> NDArray[np.float64]:
+def batch_sum(plan: PrivacyPlan, reports: Sequence[Report], answer: Answer) -> NDArray[np.float64]:
     """Return the noisy sum of a batch's clipped vectors: shape ``(size,)``, in their own unit.
 
     Raises:

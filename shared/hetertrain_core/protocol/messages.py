@@ -269,7 +269,7 @@ class NodeState(Message):
     older: Count = 0
     """Ignored. A gateway of 0.9.0 counts its nodes without receipts here."""
     recording: RecordingCodes | None = field(default=None, metadata=URGENT)
-    """A ``Status`` for each plain job; None: it cannot record, or works privately."""
+    """A ``RecordingStatus`` for each plain job; None: it cannot record, or works privately."""
     reasons: Reasons | None = None
     """Each ``Code`` that applies, with its arguments; unknown codes are ignored."""
     codec: Count | None = None
@@ -277,7 +277,7 @@ class NodeState(Message):
     received: Annotated[tuple[Count, ...], Field(max_length=16)] = field(
         default=(), metadata=FIGURE
     )
-    """The parts of ``bytes_down``, in the order of ``Cause``; further ones are ignored."""
+    """The parts of ``bytes_down``, in the order of ``DownloadCause``; further ones are ignored."""
     spans: RecordedSpans | None = None
     """By plain job, the days that its recordings span, and the days that its owner's limits can
     keep."""
@@ -463,7 +463,7 @@ class Missing(Message):
     i."""
 
 
-class Outcome(StrEnum):
+class UpdateOutcome(StrEnum):
     """What became of an update, partial or bundle."""
 
     MERGED = "merged"
@@ -511,8 +511,8 @@ class Verdict(Message):
 
     node: Name
     seq: Count
-    outcome: Outcome
-    """An ``Outcome``."""
+    outcome: UpdateOutcome
+    """An ``UpdateOutcome``."""
     reason: ShortText = ""
     """For a refusal, a ``Reason``. Later releases may add values, which a node must accept."""
     detail: Text = ""
@@ -531,7 +531,7 @@ class Verdict(Message):
     @property
     def is_refusal(self) -> bool:
         """Whether it was not merged, now or before."""
-        return self.outcome not in (Outcome.MERGED, Outcome.DUPLICATE)
+        return self.outcome not in (UpdateOutcome.MERGED, UpdateOutcome.DUPLICATE)
 
 
 @message(30)

@@ -40,7 +40,7 @@ def _runnables() -> TypeAdapter[list[_Runnable]]:
 
 
 @dataclass(frozen=True, slots=True)
-class Accepted:
+class DeclaredInterfaces:
     """What an application has declared."""
 
     objects: tuple[Interface, ...] | None = None
@@ -56,7 +56,7 @@ class Accepted:
         return bool(guessed) and all(guessed)
 
     @classmethod
-    def parse(cls, content: bytes) -> Accepted:
+    def parse(cls, content: bytes) -> DeclaredInterfaces:
         """Read the file's bytes. An empty file declares nothing."""
         if len(content) > BYTES_MAX:
             return cls(damage=f"it is larger than {BYTES_MAX >> 10} KiB")
@@ -73,7 +73,7 @@ class Accepted:
         return cls(tuple(each.model_dump(exclude_unset=True) for each in parsed))
 
     @classmethod
-    def of(cls, objects: object) -> Accepted:
+    def of(cls, objects: object) -> DeclaredInterfaces:
         """Check a list as the agent would check its JSON."""
         try:
             return cls.parse(json.dumps(objects).encode())

@@ -11,7 +11,7 @@ from pathlib import Path
 from secrets import token_hex
 
 from hetertrain_core.base.errors import SettingsError
-from hetertrain_core.releases.fit import BYTES_MAX, FILE, Accepted
+from hetertrain_core.releases.fit import BYTES_MAX, FILE, DeclaredInterfaces
 from hetertrain_core.releases.interface import Interface
 from hetertrain_core.storage.files import write_whole
 from hetertrain_core.storage.modes import make_open_folder
@@ -20,11 +20,11 @@ WRITTEN = 0o666
 """The agent and a later application may be other users. The folder above says who may come in."""
 
 
-def checked_interfaces(given: object) -> Accepted:
+def checked_interfaces(given: object) -> DeclaredInterfaces:
     """Return an application's optional argument ``interfaces``; raises ``SettingsError``."""
     if given is None:
-        return Accepted()
-    if (accepted := Accepted.of(given)).damage:
+        return DeclaredInterfaces()
+    if (accepted := DeclaredInterfaces.of(given)).damage:
         raise SettingsError(
             f'interfaces must be a list such as [{{"classes": ["a", "b"]}}]: {accepted.damage}'
         )
@@ -36,21 +36,21 @@ class FitFile:
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / FILE
-        self._content, self._accepted = b"", Accepted()
+        self._content, self._accepted = b"", DeclaredInterfaces()
 
-    def read(self) -> Accepted:
+    def read(self) -> DeclaredInterfaces:
         """Return what it declares now. This never waits, and parses only bytes that are new."""
         try:
             with open(self._path, "rb", opener=_without_waiting) as file:
                 if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
-                    return Accepted(damage="it is not a plain file")
+                    return DeclaredInterfaces(damage="it is not a plain file")
                 content = file.read(BYTES_MAX + 1)
         except FileNotFoundError, NotADirectoryError:
             content = b""
         except OSError as error:
-            return Accepted(damage=str(error.strerror))
+            return DeclaredInterfaces(damage=str(error.strerror))
         if content != self._content:
-            self._content, self._accepted = content, Accepted.parse(content)
+            self._content, self._accepted = content, DeclaredInterfaces.parse(content)
         return self._accepted
 
     def write(self, objects: Sequence[Interface]) -> bool:

@@ -21,7 +21,7 @@ FAULTS = ReasonCode.SILENT | ReasonCode.FAILED
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Record:
+class ReleaseRecord:
     """What one vehicle has said of one release."""
 
     state: str
@@ -127,8 +127,13 @@ class Record:
 
 
 def after_heartbeat(
-    old: Record | None, said: ReleaseState, rule: WatchRule | None, now: float, *, is_first: bool
-) -> Record:
+    old: ReleaseRecord | None,
+    said: ReleaseState,
+    rule: WatchRule | None,
+    now: float,
+    *,
+    is_first: bool,
+) -> ReleaseRecord:
     """Return a record after a heartbeat. ``is_first``: the vehicle has had no other release under
     this name.
     """
@@ -143,7 +148,7 @@ def after_heartbeat(
     kept = old.paired if old else None
     if old and old.state == Standing.SHADOW != said.state and old.disagreement:
         kept = None  # A shadow's disagreement must not stand for the canary period.
-    new = Record(
+    new = ReleaseRecord(
         state=said.state,
         why=said.why,
         codes=codes,
@@ -163,7 +168,7 @@ def after_heartbeat(
 
 
 def _is_unchecked(
-    rule: WatchRule, old: Record | None, codes: ReasonCode, *, is_first: bool
+    rule: WatchRule, old: ReleaseRecord | None, codes: ReasonCode, *, is_first: bool
 ) -> bool:
     """Tell whether a vehicle has nothing to compare a release with.
 
@@ -179,7 +184,7 @@ def _is_unchecked(
     return old.is_unchecked or (is_first and old.is_good is None and not old.paired)
 
 
-def _merged(old: Record, new: Record) -> Record:
+def _merged(old: ReleaseRecord, new: ReleaseRecord) -> ReleaseRecord:
     now = new.heard_at
     if old.recent and new.recent in (None, old.recent):
         new = replace(new, recent=old.recent, recent_at=old.recent_at)
@@ -202,13 +207,13 @@ def _merged(old: Record, new: Record) -> Record:
     return old if is_early or is_same else new
 
 
-def usual_metric(records: Iterable[Record], before: str = "") -> str:
+def usual_metric(records: Iterable[ReleaseRecord], before: str = "") -> str:
     """Return the metric that most vehicles report first. In a tie, ``before`` stays."""
     firsts = Counter(next(iter(each.metrics)) for each in records if each.metrics)
     return max((before, *firsts), key=firsts.__getitem__)
 
 
-def gist(record: Record) -> tuple[object, ...]:
+def gist(record: ReleaseRecord) -> tuple[object, ...]:
     """Return all of a record that decisions depend on."""
     window = Window.from_bytes(record.recent)
     side = window and (window.breaks("<="), window.breaks(">="))

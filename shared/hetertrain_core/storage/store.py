@@ -46,7 +46,7 @@ from hetertrain_core.storage.database import (
 )
 from hetertrain_core.storage.files import sync
 from hetertrain_core.storage.notes import seal, unseal
-from hetertrain_core.storage.writer import SYNCS, Done, Job, Lane, Then, Writer, nothing
+from hetertrain_core.storage.writer import SYNCS, DiskJob, Done, Lane, Then, Writer, nothing
 
 FILE = "state.db"
 LADDER = (
@@ -74,7 +74,7 @@ LATE_SECONDS = 0.2
 
 
 @dataclass(frozen=True, slots=True)
-class Usage:
+class DiskUsage:
     """Bytes of the disk after a batch."""
 
     used: int
@@ -86,7 +86,7 @@ class Usage:
 
 
 @dataclass(slots=True, eq=False)
-class Batch:
+class WriteBatch:
     """Writes of one transaction, and what waits for them."""
 
     writes: list[Write] = field(default_factory=list)
@@ -96,7 +96,7 @@ class Batch:
     is_due: bool = False
     wait_until: float = math.inf
     """Then it is due anyway."""
-    usage: Usage | None = None
+    usage: DiskUsage | None = None
     """As last measured, once it is written; None: there was nothing to write."""
 
     @property
@@ -128,13 +128,13 @@ class Store:
         """``damage`` says what was wrong with the file, where something may be missing."""
         self._notes: dict[str, str] = {}
         self.damaged_notes: list[str] = []
-        self._gathered = Batch()
-        self._jobs: dict[Job, None] = {}
+        self._gathered = WriteBatch()
+        self._jobs: dict[DiskJob, None] = {}
         """Those under way, in order."""
-        self._writing: Batch | None = None
-        self._written: list[Batch] = []
+        self._writing: WriteBatch | None = None
+        self._written: list[WriteBatch] = []
         """Not synced yet, nor on the way there."""
-        self._syncing: list[list[Batch]] = []
+        self._syncing: list[list[WriteBatch]] = []
         """What each sync under way covers beside those before it, the oldest first."""
         self._sync_is_late_at = -math.inf
         self._is_telling = self._is_closed = False
@@ -243,7 +243,7 @@ class Store:
             gathered.wait_until = min(gathered.wait_until, now + WAIT_SECONDS)
             gathered.is_due |= now >= gathered.wait_until
         while self.is_due and not self._is_telling:
-            self._writing, self._gathered = self._gathered, Batch()
+            self._writing, self._gathered = self._gathered, WriteBatch()
             if self._writing.writes:
                 self._run("write", partial(self._perform, self._writing), self._go_on, now)
             else:
@@ -262,7 +262,7 @@ class Store:
             self.commit(now)
 
     def _run(self, lane: Lane, do: Callable[[], object], tell: Then, now: float) -> None:
-        job = Job(lane, do, tell, now)
+        job = DiskJob(lane, do, tell, now)
         self._jobs[job] = None
         if self.writer is None:
             self._end(job.perform(), now)
@@ -282,7 +282,7 @@ class Store:
         """Forget what waits at any stage. Its owner takes it back, so it must not happen as well;
         and after a sync that failed, the system may report a later one as done without its data.
         """
-        self._gathered, self._written, self._syncing = Batch(), [], []
+        self._gathered, self._written, self._syncing = WriteBatch(), [], []
         if self._writing is not None:
             self._writing.soons.clear()
             self._writing.thens.clear()
@@ -312,7 +312,7 @@ class Store:
         else:
             self._go_on_synced(batches, now)
 
-    def _go_on_synced(self, batches: list[Batch], now: float) -> None:
+    def _go_on_synced(self, batches: list[WriteBatch], now: float) -> None:
         """Do what waited for a sync or for one before it, and begin the next."""
         while batches in self._syncing:
             for batch in self._syncing.pop(0):
@@ -388,7 +388,7 @@ class Store:
         self._is_closed = True
         self._database.close()
 
-    def _perform(self, batch: Batch) -> None:
+    def _perform(self, batch: WriteBatch) -> None:
         """Write a batch, in whichever thread this is."""
         with store_errors(f"write {self.path}"):
             try:
@@ -402,7 +402,7 @@ class Store:
         batch.writes.clear()  # The next batch may be long in coming.
         batch.usage = self._measure() if self.tracks_usage else self.usage
 
-    def _write(self, batch: Batch) -> None:
+    def _write(self, batch: WriteBatch) -> None:
         with self._database:
             self._database.execute("BEGIN")
             for write in batch.writes:
@@ -412,11 +412,11 @@ class Store:
         with store_errors(f"sync {self.path}"):
             sync(self._log_path)
 
-    def _measure(self) -> Usage:
+    def _measure(self) -> DiskUsage:
         with store_errors(f"read {self.path}"):
             names = ("page_count", "freelist_count", "page_size")
             num, num_unused, page_bytes = (
                 int(self._database.execute(f"PRAGMA {name}").fetchone()[0]) for name in names
             )
             free = shutil.disk_usage(self.path.parent).free
-        return Usage((num - num_unused) * page_bytes, num_unused * page_bytes, free)
+        return DiskUsage((num - num_unused) * page_bytes, num_unused * page_bytes, free)

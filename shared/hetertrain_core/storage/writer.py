@@ -20,7 +20,7 @@ CLOSE_SECONDS = 20.0
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
-class Job:
+class DiskJob:
     """Something for the disk. Jobs of one lane are done in order, beside those of the others."""
 
     lane: Lane
@@ -49,14 +49,14 @@ def nothing(_now: float = 0.0) -> None:
 class Done:
     """A job has ended; with an error, it came to nothing."""
 
-    job: Job
+    job: DiskJob
     error: Exception | None = None
 
 
 class Writer(Protocol):
     """Does jobs somewhere else, and has the owner give their results to ``take``."""
 
-    def run(self, job: Job) -> None:
+    def run(self, job: DiskJob) -> None:
         """Take a job; never blocks."""
 
     def finish(self) -> list[Done]:
@@ -70,14 +70,14 @@ class WriterThreads:
 
     def __init__(self, put: Callable[[Done], None]) -> None:
         self._put = put
-        self._lanes: dict[Lane, tuple[queue.SimpleQueue[Job | None], threading.Thread]] = {}
-        self._done: WeakKeyDictionary[Job, None] = WeakKeyDictionary()
+        self._lanes: dict[Lane, tuple[queue.SimpleQueue[DiskJob | None], threading.Thread]] = {}
+        self._done: WeakKeyDictionary[DiskJob, None] = WeakKeyDictionary()
         """The ended jobs that the owner still holds: at the end, nobody reads the mailbox."""
 
-    def run(self, job: Job) -> None:
+    def run(self, job: DiskJob) -> None:
         """Take a job."""
         if job.lane not in self._lanes:
-            jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()
+            jobs: queue.SimpleQueue[DiskJob | None] = queue.SimpleQueue()
             name = f"disk {job.lane}"
             thread = threading.Thread(target=self._work, args=(jobs,), name=name, daemon=True)
             self._lanes[job.lane] = jobs, thread
@@ -93,7 +93,7 @@ class WriterThreads:
             thread.join(max(0.0, ends_at - time.monotonic()))
         return [Done(job, job.error) for job in list(self._done)]
 
-    def _work(self, jobs: queue.SimpleQueue[Job | None]) -> None:
+    def _work(self, jobs: queue.SimpleQueue[DiskJob | None]) -> None:
         while (job := jobs.get()) is not None:
             done = job.perform()
             self._done[job] = None

@@ -55,8 +55,8 @@ from hetertrain_core.transport.link_error import (
     revoked,
     unanswered,
 )
-from hetertrain_core.transport.search import Failure, Search
-from hetertrain_core.transport.suspects import Suspects
+from hetertrain_core.transport.search import ConnectFailure, Search
+from hetertrain_core.transport.suspects import SuspectTopics
 
 REFUSALS = frozenset({0x86, 0x87, 0x8A, 0x8C})
 """CONNACK reason codes: bad user name or password, not authorised, banned, bad method."""
@@ -142,7 +142,7 @@ class Denied:
 Event = Connected | Disconnected | Received | Delivered | Denied
 
 
-class Guard(Protocol):
+class InstanceGuard(Protocol):
     """Tells whether another process uses our client id, as ``transport.single_instance`` does."""
 
     def has_owner(self, endpoint: Endpoint, dialer: Dialer, stopping: threading.Event) -> bool:
@@ -158,7 +158,7 @@ class Connection(threading.Thread):
         subscriptions: tuple[str, ...],
         on_event: Callable[[Event], None],
         will: Outgoing | None = None,
-        claim: Guard | None = None,
+        claim: InstanceGuard | None = None,
     ) -> None:
         super().__init__(name=f"mqtt-{endpoint.client_id}", daemon=True)
         self.bytes_up = 0
@@ -192,7 +192,7 @@ class Connection(threading.Thread):
         self._hears_any = False
         self._num_unsubscribing = 0
         """Requests of this connection that wait for their UNSUBACK."""
-        self._fatal_filters, self._fatal_topics = Suspects(), Suspects()
+        self._fatal_filters, self._fatal_topics = SuspectTopics(), SuspectTopics()
         """Subscriptions and publishes for which the broker may have closed connections."""
         self._on_event = on_event
         self._queue = FrameQueue()
@@ -386,7 +386,7 @@ class Connection(threading.Thread):
         """Report a failed attempt to the search, which may find another broker."""
         if self.search is None or self._is_ready or self._respells_will:
             return
-        found = self.search.failed(Failure(self._endpoint, self._error, self.return_seconds))
+        found = self.search.failed(ConnectFailure(self._endpoint, self._error, self.return_seconds))
         self.bytes_down += found.num_bytes
         if found.has_news:
             self._backoff = Backoff(is_prompt=self._endpoint.is_prompt)

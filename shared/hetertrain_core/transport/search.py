@@ -10,7 +10,7 @@ from hetertrain_core.transport.endpoint import Endpoint
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class ConnectFailure:
     """An attempt to connect that has failed."""
 
     endpoint: Endpoint
@@ -43,5 +43,5 @@ class Search(Protocol):
     def must_leave(self, endpoint: Endpoint) -> bool:
         """Tell whether to end the session there. It is called often, so it must be cheap."""
 
-    def failed(self, failure: Failure) -> Searched:
+    def failed(self, failure: ConnectFailure) -> Searched:
         """Note a failure, and look for another broker if that is due."""

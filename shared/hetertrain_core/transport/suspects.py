@@ -31,7 +31,7 @@ class _Suspect:
     until: float = -inf
 
 
-class Suspects:
+class SuspectTopics:
     """The topics that were in use when connections ended, and have not been accepted since."""
 
     def __init__(self) -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from hetertrain_bench.learning.verdicts import defaults, sources
-from hetertrain_cloud.control.db.origin import Headline
+from hetertrain_cloud.control.db.origin import RecordedHeadline
 from hetertrain_cloud.control.releases.create.defaults import Choices, Reported, Situation, choose
 from hetertrain_cloud.decisions.default_rule import is_default_rule
 
@@ -13,7 +13,7 @@ COUNTS = {"true_positives": 0.8, "false_positives": 0.2, "false_negatives": 0.2}
 
 def chosen(metrics, headline=None, num=1000, days=1):
     reported = [Reported(metrics, num, days * DAY)] * 10
-    headline = headline and Headline(name=headline[0], direction=headline[1])
+    headline = headline and RecordedHeadline(name=headline[0], direction=headline[1])
     known = Situation(inherited=Choices(), reported=reported, num_disclosing=10, headline=headline)
     return choose(Choices(), known)
 

@@ -19,10 +19,10 @@ from hetertrain_bench.learning.federation.records import Records, recipe_digest
 from hetertrain_bench.pretrained.resnet import ResNet18
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.learning.recipe import RECIPE
-from hetertrain_lab.baselines.turns import FEDADAM, FEDAVG, Settings
+from hetertrain_lab.baselines.turns import FEDADAM, FEDAVG, BaselineSettings
 
 CASE = Case("engines", 4, 150, 1, spacing=1.2)
-TUNED = tuning.Tuned(1, 1, 16, FEDAVG, Settings(1, 1, 1, 1))
+TUNED = tuning.Tuned(1, 1, 16, FEDAVG, BaselineSettings(1, 1, 1, 1))
 POOL = Node(id="pooled", labels={"index": "0", "of": "1"})
 
 
@@ -164,7 +164,7 @@ def test_every_side_is_tuned_by_its_validation_error_alone(monkeypatch, tmp_path
     monkeypatch.setattr(sides.Sides, "pooled", lambda _sides, factor: end(factor / 10))
     monkeypatch.setattr(sides.Sides, "fleet", lambda _sides, factor, _days: end(factor / 0.3))
     monkeypatch.setattr(sides.Sides, "server", server)
-    expected = tuning.Tuned(10, 0.3, 20, FEDADAM, Settings(0.03, 3, 3, 9, 0.004))
+    expected = tuning.Tuned(10, 0.3, 20, FEDADAM, BaselineSettings(0.03, 3, 3, 9, 0.004))
     assert tuning.tune_case(CASE, Records(tmp_path)) == expected
     assert tuning.SEED not in federation.SEEDS
 

@@ -18,11 +18,11 @@ from hetertrain_bench.learning.race.baselines import points
 from hetertrain_bench.learning.race.course import Course, Point
 from hetertrain_bench.learning.race.perceptron import Perceptron
 from hetertrain_bench.learning.race.task import RATES, ImagesTask, rows_of, small_images
-from hetertrain_lab.baselines.turns import METHODS, Settings, trips_of
+from hetertrain_lab.baselines.turns import METHODS, BaselineSettings, trips_of
 from hetertrain_lab.sim.simulator import SimulatedFleet
 from tests.support.tasks.stripes import write_stripes
 
-SETTINGS = Settings(0.01, 0.01, 2, 2, 0.001)
+SETTINGS = BaselineSettings(0.01, 0.01, 2, 2, 0.001)
 
 
 @pytest.fixture(scope="module")

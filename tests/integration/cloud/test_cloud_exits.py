@@ -138,7 +138,7 @@ def test_the_cache_evicts_only_from_its_own_folders(tmp_path, monkeypatch):
         path.parent.mkdir()
         path.write_bytes(b"content")
 
-    cache.Cache(tmp_path, 1).add(draft.with_name("model"), draft, utc_now())
+    cache.ObjectCache(tmp_path, 1).add(draft.with_name("model"), draft, utc_now())
 
     assert list(tmp_path.glob("*/*")) == [foreign]
 

@@ -14,7 +14,13 @@ from sqlalchemy.exc import DBAPIError
 
 from hetertrain._join.agent_process import LOG_BYTES_MAX, AgentProcess
 from hetertrain_cloud.control.db import audit
-from hetertrain_cloud.control.db.tables import AuditEntry, EnrolmentToken, Session, Table, Token
+from hetertrain_cloud.control.db.tables import (
+    AuditEntry,
+    EnrolmentToken,
+    LoginSession,
+    Table,
+    Token,
+)
 from hetertrain_cloud.control.jobs import jobs, models
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.upkeep import retention
@@ -69,7 +75,7 @@ def test_expired_credentials_stay_until_a_setting_bounds_them(any_bench):
 
     sweep(bench)
     sweep(bench, credential_retention_days=1000, audit_retention_days=1000)
-    assert counts(bench, Token, EnrolmentToken, AuditEntry, Session) == [*before, 0]
+    assert counts(bench, Token, EnrolmentToken, AuditEntry, LoginSession) == [*before, 0]
 
     bench.claim(bench.client())
     sweep(bench, credential_retention_days=30)

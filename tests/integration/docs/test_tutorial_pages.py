@@ -12,7 +12,7 @@ from hetertrain_cloud.control.releases.create.defaults import LATER_SHARES
 from hetertrain_cloud.control.releases.rollout.rollout import fill_stage, step
 from hetertrain_cloud.control.releases.rollout.rollout_state import Rollout
 from hetertrain_cloud.operator.new.new_task import TEMPLATE
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from tests.support.paths import ROOT
 from tests.support.processes.page import Command, Page
 from tests.support.processes.terminal import Terminal
@@ -105,7 +105,9 @@ def roll_out(verdicts):
     records = {}
     for is_good in verdicts:
         car = next(car for car in FLEET if rollout.reaches(car) and car not in records)
-        records[car] = Record(state="in_use" if is_good else "taken_back", is_good=is_good, **usual)
+        records[car] = ReleaseRecord(
+            state="in_use" if is_good else "taken_back", is_good=is_good, **usual
+        )
         rollout = step(rollout, FLEET, records, 0).rollout
     return rollout.state, rollout.num_vehicles
 

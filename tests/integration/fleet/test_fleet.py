@@ -19,7 +19,7 @@ from hetertrain_core.protocol.link_events import Outgoing
 from hetertrain_core.storage.store import FILE
 from hetertrain_core.transport import mqtt
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
-from hetertrain_lab.demo.fleet import Fleet, FleetPlan, run_vehicle
+from hetertrain_lab.demo.fleet import FleetPlan, ProcessFleet, run_vehicle
 from hetertrain_lab.demo.monitor import Monitor
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.processes.production import STEPPED, TASK
@@ -29,7 +29,7 @@ from tests.support.waiting import WAIT_SECONDS, wait_until
 pytestmark = pytest.mark.broker
 
 
-class SteppingFleet(Fleet):
+class SteppingFleet(ProcessFleet):
     """A fleet whose vehicles are stepping nodes."""
 
     def __init__(self, plan: FleetPlan) -> None:
@@ -44,7 +44,7 @@ class SteppingFleet(Fleet):
 class Watched:
     """A running fleet and a watcher of it."""
 
-    def __init__(self, fleet: Fleet, monitor: Monitor) -> None:
+    def __init__(self, fleet: ProcessFleet, monitor: Monitor) -> None:
         self.fleet = fleet
         self.monitor = monitor
 
@@ -57,7 +57,7 @@ class Watched:
 
 
 @contextmanager
-def watching(kind: type[Fleet], task: str, tmp_path: Path) -> Iterator[Watched]:
+def watching(kind: type[ProcessFleet], task: str, tmp_path: Path) -> Iterator[Watched]:
     with EmbeddedBroker(tmp_path / "broker") as broker:
         plan = FleetPlan(
             job="test",
@@ -207,7 +207,7 @@ def test_garbage_and_replays_on_every_topic_are_counted_and_change_nothing(
 
 @pytest.mark.slow
 def test_a_stopped_fleet_leaves_no_process_and_a_final_model(tmp_path: Path) -> None:
-    with watching(Fleet, TASK, tmp_path) as watched:
+    with watching(ProcessFleet, TASK, tmp_path) as watched:
         wait_until(lambda: watched.version() >= 2, "the first versions")
         processes = [*watched.fleet.processes.values()]
         watched.fleet.stop(WAIT_SECONDS)

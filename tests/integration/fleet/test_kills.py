@@ -26,7 +26,7 @@ from hetertrain_core.storage.database import read_database
 from hetertrain_core.storage.inbox import records_since
 from hetertrain_core.storage.outbox import Outbox
 from hetertrain_core.storage.store import FILE, Store
-from hetertrain_lab.demo.fleet import Fleet, FleetPlan
+from hetertrain_lab.demo.fleet import FleetPlan, ProcessFleet
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -55,7 +55,7 @@ class Job:
             directory=directory,
             overrides={"sync_seconds": 4.0, "keep_journal": True},
         )
-        self.fleet = Fleet(self.plan)
+        self.fleet = ProcessFleet(self.plan)
         self.fleet.start()
 
     def versions(self) -> list[dict]:

@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
-from hetertrain_lab.demo.fleet import Fleet, FleetPlan
+from hetertrain_lab.demo.fleet import FleetPlan, ProcessFleet
 from tests.support.tasks.models import plain_model
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -33,7 +33,7 @@ def test_a_fleet_trains_a_model_of_every_odd_kind_and_its_file_loads(tmp_path: P
             port=broker.port,
             directory=tmp_path,
         )
-        job, fleet = plan.aggregator(), Fleet(plan)
+        job, fleet = plan.aggregator(), ProcessFleet(plan)
 
         def contributors() -> set[str]:
             versions = JobHistory(job.directory).after(0)

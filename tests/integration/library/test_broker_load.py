@@ -17,8 +17,8 @@ from hetertrain._cli.broker_check import burst, load_check
 from hetertrain._cli.broker_check.broker_properties import (
     ALL_PROPERTIES,
     RATE_REMEDIES,
-    Outcome,
-    Result,
+    PropertyOutcome,
+    PropertyResult,
 )
 from hetertrain._cli.broker_check.burst import Load
 from hetertrain._cli.broker_check.load_check import BurstTest, LoadCheck
@@ -60,14 +60,14 @@ def start(tmp_path: Path) -> Iterator[Start]:
         yield start
 
 
-def run(proxy: LimitingProxy, trial: BurstTest = TRIAL, attempts: int = ATTEMPTS) -> Result:
+def run(proxy: LimitingProxy, trial: BurstTest = TRIAL, attempts: int = ATTEMPTS) -> PropertyResult:
     def client(*hears: str) -> StepwiseClient:
         endpoint = mqtt.Endpoint(host="127.0.0.1", port=proxy.port, client_id=secrets.token_hex(8))
         return StepwiseClient(endpoint, hears, lambda: WAIT_SECONDS)
 
     for _ in range(attempts):
         result = LoadCheck(client, "car", time.monotonic() + WAIT_SECONDS).run(trial)
-        if result.outcome is not Outcome.UNTESTED:
+        if result.outcome is not PropertyOutcome.UNTESTED:
             break
     return result
 
@@ -158,7 +158,7 @@ def slow(*values: object) -> object:
 def test_it_tells_how_a_broker_limits_a_connection(start: Start, limit: Limit, found: str) -> None:
     result = run(start(limit))
 
-    assert result.outcome is Outcome.LACKING, result
+    assert result.outcome is PropertyOutcome.LACKING, result
     assert found in result.found
 
 
@@ -174,10 +174,10 @@ def test_an_allowance_that_absorbs_the_burst_is_named_as_not_ruled_out(start: St
 
     result = run(proxy)
 
-    assert result.outcome is Outcome.PRESENT
+    assert result.outcome is PropertyOutcome.PRESENT
     assert "Not established" in result.found
     assert "allowance of up to 60 messages, 60 kB" in result.found
-    assert run(proxy, replace(TRIAL, load=Load(120, 1000, 1.0))).outcome is Outcome.LACKING
+    assert run(proxy, replace(TRIAL, load=Load(120, 1000, 1.0))).outcome is PropertyOutcome.LACKING
 
 
 @pytest.mark.slow
@@ -185,7 +185,7 @@ def test_an_allowance_that_absorbs_the_burst_is_named_as_not_ruled_out(start: St
 def test_a_short_queue_is_found(start: Start, settings: str) -> None:
     result = run(start(settings=settings), replace(TRIAL, pauses=True))
 
-    assert result.outcome is Outcome.LACKING, result
+    assert result.outcome is PropertyOutcome.LACKING, result
     assert result.found.startswith("drops")
 
 
@@ -193,11 +193,11 @@ def test_a_short_queue_is_found(start: Start, settings: str) -> None:
 def test_a_long_round_trip_is_not_held_against_the_broker(start: Start) -> None:
     result = run(start(settings="max_inflight_messages 10", delay=0.3), attempts=1)
 
-    assert result.outcome is Outcome.UNTESTED, result
+    assert result.outcome is PropertyOutcome.UNTESTED, result
 
 
 @pytest.mark.slow
 def test_a_slow_network_is_not_held_against_the_broker(start: Start) -> None:
     result = run(start(Limit(30, is_shared=True)), attempts=1)
 
-    assert result.outcome is Outcome.UNTESTED, result
+    assert result.outcome is PropertyOutcome.UNTESTED, result

@@ -22,7 +22,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import NameOID
 
-from hetertrain._cli.doctor.run import EXIT_CODES, Finding, Status, examine, exit_code
+from hetertrain._cli.doctor.run import EXIT_CODES, CheckStatus, DoctorFinding, examine, exit_code
 from hetertrain_core.base import config
 from hetertrain_core.identity.security import load_or_make_key
 from hetertrain_core.transport import mqtt
@@ -76,7 +76,7 @@ def enrolled(fleet: Production, node: str = "car-1") -> VehicleSettings:
     return config.load(VehicleSettings, {"task": TASK, "job": "fleet"}, file).settings
 
 
-def diagnose(settings: Settings, **changes: object) -> dict[str, Finding]:
+def diagnose(settings: Settings, **changes: object) -> dict[str, DoctorFinding]:
     """Examine a node, without the checks that take seconds to import code."""
     settings = settings.model_copy(update=changes)
     make = vehicle_checks if isinstance(settings, VehicleSettings) else gateway_checks
@@ -84,12 +84,12 @@ def diagnose(settings: Settings, **changes: object) -> dict[str, Finding]:
     return examine([check for check in make(settings) if check.layers[0] not in slow])
 
 
-def first_failed(findings: dict[str, Finding]) -> tuple[str, str]:
+def first_failed(findings: dict[str, DoctorFinding]) -> tuple[str, str]:
     """Return the first layer that failed, and what was found."""
     return next(
         (name, f"{finding.found}: {finding.advice}")
         for name, finding in findings.items()
-        if finding.status is Status.FAILED
+        if finding.status is CheckStatus.FAILED
     )
 
 
@@ -178,7 +178,7 @@ def test_a_healthy_vehicle_and_gateway_are_well_in_every_layer(fleet: Production
     edge = diagnose(config.load(GatewaySettings, {}, file).settings)
     for findings in (vehicle, edge):
         # Where nothing is not used, nothing is skipped.
-        assert [n for n, f in findings.items() if f.status is not Status.OK] == ["websocket"]
+        assert [n for n, f in findings.items() if f.status is not CheckStatus.OK] == ["websocket"]
     assert "node may subscribe to 5 topics and publish on 2" in vehicle["acl"].found
     assert "more days" in vehicle["certificate"].found
 
@@ -236,8 +236,8 @@ def test_the_layer_that_fails_is_named_with_what_to_do(
     assert (name, exit_code(findings)) == (layer, EXIT_CODES[layer])
     assert text in said
     # What has nothing to do with it was looked at all the same.
-    assert findings["control"].status is not Status.SKIPPED
-    assert findings["disk"].status is not Status.SKIPPED
+    assert findings["control"].status is not CheckStatus.SKIPPED
+    assert findings["disk"].status is not CheckStatus.SKIPPED
 
 
 def test_a_revocation_is_named_though_the_broker_hangs_up_before_the_first_packet(
@@ -372,4 +372,4 @@ def test_dynamic_security_lets_a_revoked_node_connect_and_refuses_subscriptions(
         name, said = first_failed(findings)
         assert (name, exit_code(findings)) == ("acl", EXIT_CODES["acl"])
         assert text in said
-        assert Status.SKIPPED not in (findings["control"].status, findings["disk"].status)
+        assert CheckStatus.SKIPPED not in (findings["control"].status, findings["disk"].status)

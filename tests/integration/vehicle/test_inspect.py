@@ -31,8 +31,8 @@ from hetertrain_core.protocol.messages import (
     Flushed,
     Missing,
     NodeState,
-    Outcome,
     Update,
+    UpdateOutcome,
     Verdict,
 )
 from hetertrain_core.storage.outbox import read_pending
@@ -163,7 +163,9 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
 def test_what_inspect_shows_of_the_pending_update_is_what_the_aggregator_receives(
     fleet: Fleet, run: Run, tmp_path: Path
 ) -> None:
-    wait_until(lambda: Outcome.MERGED in fleet.verdicts().values(), "an update that is merged")
+    wait_until(
+        lambda: UpdateOutcome.MERGED in fleet.verdicts().values(), "an update that is merged"
+    )
     fleet.aggregator.send_signal(signal.SIGSTOP)
     wait_until(lambda: fleet.waiting() is not None, "an update that waits for its verdict")
     seq = fleet.waiting()
@@ -178,7 +180,7 @@ def test_what_inspect_shows_of_the_pending_update_is_what_the_aggregator_receive
     received = fleet.content(seq)
     head = unpack_as(Update, received)
     decoded = codec.parse(head.payload, announced_size(head.payload))
-    assert fleet.verdicts()[seq] == Outcome.MERGED
+    assert fleet.verdicts()[seq] == UpdateOutcome.MERGED
     assert file.read_bytes() == received
     assert shown["content"]["sha256"] == hashlib.sha256(received).hexdigest()
     header = header_of(head)

@@ -11,7 +11,7 @@ from hetertrain_core.protocol.exchanges.reports import AggregatorStatus
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.messages import JobOrder, NodeState
 from hetertrain_core.transport import mqtt
-from hetertrain_edge.updates.forwarding import Form
+from hetertrain_edge.updates.forwarding import PartialForm
 from hetertrain_lab.sim.processes import JOB
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, simulate
@@ -182,11 +182,12 @@ def test_a_paused_jobs_gateway_rests_though_nobody_takes_its_backlog(tmp_path: P
 
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.soak)])
 @pytest.mark.parametrize(
-    "forward", [f if f is Form.EXACT else pytest.param(f, marks=pytest.mark.slow) for f in Form]
+    "forward",
+    [f if f is PartialForm.EXACT else pytest.param(f, marks=pytest.mark.slow) for f in PartialForm],
 )
 @pytest.mark.usefixtures("settles_soon")
 def test_a_day_of_many_partials_is_counted_once_through_crashes(
-    forward: Form, seed: int, monkeypatch: pytest.MonkeyPatch
+    forward: PartialForm, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A partial takes four updates here, so that each outage leaves a row of them behind."""
     monkeypatch.setattr("hetertrain_edge.updates.gateway.BATCH_UPDATES_MAX", 4)

@@ -6,7 +6,7 @@ import pytest
 
 from hetertrain_edge.relay.cell_assignments import CellAssignments
 from hetertrain_edge.relay.cell_needs import Prefetching
-from hetertrain_edge.relay.shard_presence import Presence
+from hetertrain_edge.relay.shard_presence import ShardPresence
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.stories import fuzz
 from hetertrain_lab.sim.stories.depots.fleet import simulate_depots
@@ -17,7 +17,7 @@ BUGS = [
     (CellAssignments, "is_saved", True, "keeps the orders that it has confirmed", 160),
     (CellAssignments, "handle_south", False, "newest assignment", 0),
     (CellAssignments, "forget", None, "forgets a revoked vehicle", 0),
-    (Presence, "handle_north", False, "is locked out", 0),
+    (ShardPresence, "handle_north", False, "is locked out", 0),
     (Prefetching, "handle_north", False, "depot", 0),
 ]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from hetertrain_core.learning.recipe import RECIPE
-from hetertrain_edge.updates.forwarding import Form
+from hetertrain_edge.updates.forwarding import PartialForm
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet
 
@@ -21,10 +21,11 @@ DRAINS_AT, DRAINED_AT, BACK_AT, ENDS_AT = (KILLED_AT + after for after in (4.0, 
 
 
 @pytest.mark.parametrize(
-    ("seed", "form"), [(0, Form.EXACT), pytest.param(1, Form.ENCODED, marks=pytest.mark.slow)]
+    ("seed", "form"),
+    [(0, PartialForm.EXACT), pytest.param(1, PartialForm.ENCODED, marks=pytest.mark.slow)],
 )
 def test_each_update_counts_once_when_a_lost_cell_returns_after_its_vehicles_moved(
-    seed: int, form: Form, tmp_path: Path
+    seed: int, form: PartialForm, tmp_path: Path
 ) -> None:
     plain = {
         "name": "cells",

@@ -54,7 +54,7 @@ def orders(monkeypatch):
         if order.steps:
             found[trainer.name].append(order)
 
-    spy(monkeypatch, SimulatedTrainer, "order", note)
+    spy(monkeypatch, SimulatedTrainer, "command", note)
     return found
 
 

@@ -15,7 +15,7 @@ from hetertrain_core.aggregation.gate import Gate
 from hetertrain_core.learning.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.protocol.events import Tick
-from hetertrain_core.protocol.messages import Outcome, Update
+from hetertrain_core.protocol.messages import Update, UpdateOutcome
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.digits import SmallDigitsTask
 from hetertrain_lab.driving import Batch
@@ -100,7 +100,7 @@ class Fleet:
         self.on_the_way: set[tuple[str, int]] = set()
         self.counted: dict[tuple[str, int], float] = {}
         """By update, what it counted for in its version."""
-        self.outcomes: set[Outcome] = set()
+        self.outcomes: set[UpdateOutcome] = set()
         self.vehicles: dict[str, Vehicle] = {}
         for index, speed in enumerate(steps_per_second):
             labels = {"index": str(index), "of": str(len(steps_per_second))}
@@ -167,7 +167,7 @@ def test_no_honest_work_is_refused_or_lost_and_the_model_learns(
     fleet = Fleet(task(), speeds)
     before = fleet.accuracy()
     fleet.run(seconds=5.0)
-    assert fleet.outcomes == {Outcome.MERGED}
+    assert fleet.outcomes == {UpdateOutcome.MERGED}
     waiting = fleet.cloud.open.contributions.keys()
     assert fleet.counted.keys() | waiting | fleet.on_the_way == fleet.sent
     assert min(fleet.counted.values()) > 0

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hetertrain_cloud.store.records.evaluation_record import Record
+from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord
 from hetertrain_core.base.errors import PrivacyError
 from hetertrain_core.evaluation.evaluation import Result, summarise
 from tests.support.simulation.private_world import World
@@ -60,7 +60,7 @@ def test_stop_when_ends_the_plan(tmp_path):
     world.online(3)
     world.run(5)
     standing, summary = world.cloud.evaluation.standing, summarise([Result(**MEASURED)])
-    standing.record(Record(version=0, source=standing.source, digest="", summary=summary))
+    standing.record(EvaluationRecord(version=0, source=standing.source, digest="", summary=summary))
     world.finish()
     assert world.cloud.outcome == "the target r2 >= 0.9 was met: r2 is 0.95"
     assert_ended(world)

@@ -11,7 +11,7 @@ import torch
 from hetertrain._task import Node, Task
 from hetertrain_core.protocol.private import PrivateState
 from hetertrain_core.transport.pipes.pipe import AgentEnd, TrainFailed
-from hetertrain_vehicle.private.reporter import Stage
+from hetertrain_vehicle.private.reporter import ReporterStage
 from hetertrain_vehicle.trainer.private_step import private_delta
 from hetertrain_vehicle.trainer.process.trainer_loop import serve
 from hetertrain_vehicle.trainer.process.trainer_supervisor import Said, TrainerSupervisor
@@ -106,7 +106,7 @@ def test_a_vehicle_takes_its_place_again_after_a_pause_that_the_cloud_has_missed
     world = World(tmp_path, epsilon=4).start()
     (car,) = world.online(1)
     car.is_slow = True
-    world.until(lambda: car.driver.machine.stage is Stage.TRAINING)
+    world.until(lambda: car.driver.machine.stage is ReporterStage.TRAINING)
     car.driver.permit("Vehicle.Speed < 1", world.now)
     car.driver.permit("", world.now)
     car.links[0]._up.clear()

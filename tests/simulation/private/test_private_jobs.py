@@ -50,7 +50,7 @@ from hetertrain_core.storage.store import FILE
 from hetertrain_core.transport import mqtt
 from hetertrain_lab.sim.private.vehicle import PINNED
 from hetertrain_lab.sim.private.world import check, sign
-from hetertrain_vehicle.private.reporter import Stage
+from hetertrain_vehicle.private.reporter import ReporterStage
 from hetertrain_vehicle.rules.permission import Circumstances
 from tests.support.simulation.private_world import JOB, LAYOUT, SIZE, Trustee, World, kill
 from tests.support.simulation.soundness import assert_sound
@@ -248,7 +248,7 @@ def test_a_vehicle_repeats_its_charged_report_after_a_kill_and_never_gets_a_refu
     assert car.spent == 0
     car.is_slow = False
     car.start()
-    world.until(lambda: len(car.orders) == 2 and car.driver.machine.stage is Stage.IDLE)
+    world.until(lambda: len(car.orders) == 2 and car.driver.machine.stage is ReporterStage.IDLE)
     assert (car.spent, len(world.cloud.batches.waiting)) == (1, 1)
 
     (other,) = world.online(1)

@@ -11,7 +11,7 @@ import pytest
 
 from hetertrain._cli import main
 from hetertrain_cloud.aggregator.private import driver
-from hetertrain_cloud.aggregator.private.batches import Batches
+from hetertrain_cloud.aggregator.private.batches import ReportBatches
 from hetertrain_cloud.key_holder import holder
 from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions
 from hetertrain_core.base.errors import SettingsError
@@ -95,16 +95,16 @@ def test_random_private_jobs_break_no_promise(part):
 
 
 def test_a_report_that_is_opened_twice_is_found(monkeypatch):
-    close = Batches.close
+    close = ReportBatches.close
     monkeypatch.setattr(holder, "_admit", lambda *_: None)
-    monkeypatch.setattr(Batches, "close", lambda self, used: close(self, list(used)[1:]))
+    monkeypatch.setattr(ReportBatches, "close", lambda self, used: close(self, list(used)[1:]))
     with pytest.raises(ViolationError, match="is opened twice"):
         run()
 
 
 def test_a_batch_that_is_counted_twice_is_found(monkeypatch):
     # The key holder repeats its answer, as it must.
-    monkeypatch.setattr(Batches, "close", lambda *_: None)
+    monkeypatch.setattr(ReportBatches, "close", lambda *_: None)
     with pytest.raises(ViolationError, match="is counted twice"):
         run()
 

@@ -27,7 +27,7 @@ from hetertrain_lab.trial import run as trial
 from hetertrain_lab.trial import turns
 from hetertrain_lab.trial.analysis import explanation
 from hetertrain_lab.trial.analysis.duration import time_to_gain
-from hetertrain_lab.trial.analysis.explanation import Cause
+from hetertrain_lab.trial.analysis.explanation import GapCause
 from hetertrain_lab.trial.analysis.forecast import costs_of, forecast
 from hetertrain_lab.trial.fleet import references_of
 from hetertrain_lab.trial.gap import Scale
@@ -180,7 +180,7 @@ def test_a_fleet_that_is_not_behind_gets_no_controls(run):
     ],
 )
 def test_hardware_and_batch_norm_share_their_gain_with_the_data(gains, shares):
-    divided = explanation._divide(*(Cause(name="", share=each) for each in gains))
+    divided = explanation._divide(*(GapCause(name="", share=each) for each in gains))
     assert [each.share for each in divided] == pytest.approx(shares)
 
 

@@ -114,9 +114,9 @@ def models(folder: Path) -> Results:
     for name, (target, base) in cases.items():
         # Planes that no replica asks for may differ between machines, so only the result counts.
         if not (file := folder / f"planes {name}").exists():
-            source = planes.Source(target)
+            source = planes.PlaneSource(target)
             file.write_bytes(msgpack.packb([source.read(n, segments) for n in range(planes.DONE)]))
-        replica = planes.Replica(base.copy())
+        replica = planes.PlaneReplica(base.copy())
         for stage, content in enumerate(msgpack.unpackb(file.read_bytes())):
             replica.write(stage, segments, content)
         assert replica.is_done

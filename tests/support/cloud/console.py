@@ -16,8 +16,8 @@ from nicegui.events import GenericEventArguments
 
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.view import Screen, View
-from hetertrain_cloud.console.widgets.forms import Field
-from hetertrain_cloud.console.widgets.list_screen import Table
+from hetertrain_cloud.console.widgets.forms import FormField
+from hetertrain_cloud.console.widgets.list_screen import ListTable
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
 from tests.support.cloud.control import Bench
 
@@ -57,8 +57,8 @@ class Visit:
         opened = GenericEventArguments(sender=fold, client=fold.client, args={"newState": "open"})
         await listener.handler(opened)
 
-    def field(self, label: str) -> Field:
-        fields = (each for each in self.content.descendants() if isinstance(each, Field))
+    def field(self, label: str) -> FormField:
+        fields = (each for each in self.content.descendants() if isinstance(each, FormField))
         return next(each for each in fields if each.props["label"] == label)
 
     def fill(self, label: str, value: str) -> None:
@@ -69,7 +69,7 @@ class Visit:
 
 def cells_of(page: Visit, caption: str) -> list[dict[str, Any]]:
     """Return the rows of a table, each by its columns' heads."""
-    tables = (each.props for each in page.content.descendants() if isinstance(each, Table))
+    tables = (each.props for each in page.content.descendants() if isinstance(each, ListTable))
     table = next(each for each in tables if each["caption"] == caption)
     heads = [column["label"] for column in table["columns"]]
     return [dict(zip(heads, row["cells"], strict=True)) for row in table["rows"]]

@@ -23,7 +23,7 @@ from hetertrain_cloud.control.access.pki.authority import Authority
 from hetertrain_cloud.control.api.app import build_app
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.readiness import DatabaseProbe
-from hetertrain_cloud.control.db.tables import Session, User
+from hetertrain_cloud.control.db.tables import LoginSession, User
 from hetertrain_cloud.control.limiter import Limiter
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.plane import Advertised, ControlPlane
@@ -81,7 +81,7 @@ class Bench:
             if change.transaction.get(User, name) is None:
                 users.create_user(change, name, PASSWORD_HASH, role)
             until = change.now + datetime.timedelta(days=900)
-            change.transaction.merge(Session(digest=name, user=name, expires_at=until))
+            change.transaction.merge(LoginSession(digest=name, user=name, expires_at=until))
             wanted = users.NewToken(label="test", scopes=sorted(users.ROLES[role]), days=366)
             caller = users.Principal(name, users.ROLES[role], session=name)
             _, secret = users.create_token(change, caller, wanted)

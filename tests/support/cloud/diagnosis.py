@@ -6,7 +6,7 @@ import datetime
 from typing import Any
 
 from hetertrain_cloud.control.db.tables import Job, Node
-from hetertrain_cloud.control.findings.diagnosis import Case
+from hetertrain_cloud.control.findings.diagnosis import NodeCase
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_core.protocol.messages import NodeState
 from tests.support.builders import make_state, make_status
@@ -41,7 +41,7 @@ def case(
     broker_error: str = "",
     access_error: str = "",
     **node: Any,
-) -> Case:
+) -> NodeCase:
     """Return what is known of a node that said this; ``is_mute``: the aggregator said nothing."""
     seconds = 1000.0
     live = LiveFleet(lambda: seconds)
@@ -62,10 +62,12 @@ def case(
         "expires_at": NOW + datetime.timedelta(days=20),
         "seen_at": NOW,
     }
-    return Case(Node(**usual | node), (job(),) if jobs is None else jobs, live, NOW, access_error)
+    return NodeCase(
+        Node(**usual | node), (job(),) if jobs is None else jobs, live, NOW, access_error
+    )
 
 
-def says(doing: str, waiting_for: str = "", **more: Any) -> Case:
+def says(doing: str, waiting_for: str = "", **more: Any) -> NodeCase:
     """Return what is known of a vehicle that says this, and is well otherwise."""
     said = TRAINS | {"doing": doing, "waiting_for": waiting_for} | more
     return case(make_state("car-1", **said))

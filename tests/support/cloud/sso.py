@@ -11,7 +11,7 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
 from hetertrain_cloud.console import sso
-from hetertrain_cloud.control.access.sso.rechecks import Round
+from hetertrain_cloud.control.access.sso.rechecks import RecheckRound
 from hetertrain_cloud.control.access.sso.relying_party import RelyingParty
 from hetertrain_cloud.control.access.users import ROLES
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
@@ -90,7 +90,7 @@ class Company:
         """Move the clock, and run the rechecks that are then due."""
         self.bench.clock.move(minutes=minutes)
         plane = self.bench.plane
-        Round(plane.stores, plane.sso, plane.stopping).run()
+        RecheckRound(plane.stores, plane.sso, plane.stopping).run()
 
     def listed(self, path: str, key: str) -> list[str]:
         """Return one field of each item that the local admin finds in a list of the API."""

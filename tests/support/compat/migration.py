@@ -11,7 +11,7 @@ import psycopg
 
 from hetertrain_cloud.cluster.migrate import migrate
 from hetertrain_cloud.control.access.pki.authority import Authority
-from hetertrain_cloud.control.bucket.cache import Cache
+from hetertrain_cloud.control.bucket.cache import ObjectCache
 from hetertrain_cloud.control.bucket.objects import Objects
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.settings import CloudSettings
@@ -39,5 +39,5 @@ def old_installation(commit: str, root: Path, url: str | None = None) -> CloudSe
 
 def move(source: CloudSettings, url: str, bucket: MemoryBucket):
     with closing(Database(url)) as database:
-        unused = Cache(source.state_directory / "cache", 1)
+        unused = ObjectCache(source.state_directory / "cache", 1)
         return migrate(source, Objects(database, bucket, unused, utc_now), lambda _what: None)

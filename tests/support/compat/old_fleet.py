@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from hetertrain_core.storage.upgrade.old_frames import Frame
+from hetertrain_core.storage.upgrade.old_frames import OldFrame
 from tests.support.compat.releases import Release
 from tests.support.paths import ROOT
 from tests.support.processes.production import Production
@@ -33,7 +33,7 @@ def queued(folder, table):
     """Return node and number of what waits in a store of either release."""
     names = ("state.db", "outbox.db" if table == "pending" else "inbox.db")
     (path,) = (path for name in names for path in folder.rglob(name))
-    heads = (Frame.read(each).head for each in query(path, f"SELECT content FROM {table}"))
+    heads = (OldFrame.read(each).head for each in query(path, f"SELECT content FROM {table}"))
     return {(head["node"], head["seq"]) for head in heads}
 
 

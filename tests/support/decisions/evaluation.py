@@ -6,7 +6,7 @@ from functools import cache
 import numpy as np
 
 from hetertrain import metrics
-from hetertrain_cloud.decisions.divergence import Point, Score, find_divergence, has_drifted
+from hetertrain_cloud.decisions.divergence import FleetScore, Point, find_divergence, has_drifted
 from hetertrain_cloud.evaluation.harm import HARM_FACTOR
 from hetertrain_cloud.schemas.options.job_options import StopRule
 from hetertrain_core.evaluation.comparison import gain_over
@@ -141,7 +141,7 @@ def names_another_car_as_an_outlier(liar, is_faulty):
 def _score(liar, name, mistakes):
     found = results(liar, name, mistakes)
     by_node = {car: (each.value(name), each.examples) for car, each in found.items()}
-    score = Score.of(summarise(found.values(), name).figures[name])
+    score = FleetScore.of(summarise(found.values(), name).figures[name])
     return score.of_sample(value for value, _ in by_node.values()), by_node
 
 

@@ -8,14 +8,14 @@ import numpy as np
 
 from hetertrain_cloud.aggregator.merge.class_pool import ClassPool
 from hetertrain_cloud.aggregator.merge.moment_pool import MomentPool
-from hetertrain_cloud.decisions.batch_norm_watch import Watch
+from hetertrain_cloud.decisions.batch_norm_watch import BatchNormWatch
 from hetertrain_core.aggregation.pacing.budget import Budget
 from hetertrain_core.aggregation.pacing.period import TIMINGS, Period
-from hetertrain_core.aggregation.pacing.progress import Evidence
+from hetertrain_core.aggregation.pacing.progress import ProgressEvidence
 from hetertrain_core.aggregation.pacing.turns import Turns
 from hetertrain_core.evaluation.collapse import collapse_warnings
 from hetertrain_core.learning.batch_norm.layers import Layer
-from hetertrain_core.learning.batch_norm.reports import Batches, encode_report
+from hetertrain_core.learning.batch_norm.reports import LayerInputs, encode_report
 from hetertrain_core.learning.classes.shares import decode_shares, encode_shares
 from hetertrain_core.learning.moments import Factors, decode_summary, encode_summary
 from hetertrain_core.learning.policy import SYNC_PRESETS
@@ -68,10 +68,12 @@ class Job:
         """Give each car a turn with each loss; return the verdicts that the job had meanwhile."""
         verdicts, liar = set(), self.liar
         for loss in losses:
-            updates = [Evidence(car, 8, 5000, loss * liar.gauss(1, 0.01), news) for car in HONEST]
+            updates = [
+                ProgressEvidence(car, 8, 5000, loss * liar.gauss(1, 0.01), news) for car in HONEST
+            ]
             if floods and (lie := false_update(liar)).progress:
                 self.hear(false_heartbeat(liar))
-                said = Evidence(NAME, lie.steps, lie.examples, *lie.progress)
+                said = ProgressEvidence(NAME, lie.steps, lie.examples, *lie.progress)
                 place = liar.pick(0, liar.randrange(100), None)
                 for _ in liar.repeats(750):
                     updates.insert(liar.randrange(len(updates)) if place is None else place, said)
@@ -244,11 +246,14 @@ def raises_the_second_moment(liar, is_high):
 
 def fixes_batch_norm(liar, are_unlike):
     layers = (Layer("norm", slice(0, 1), slice(1, 2), 0),)
-    watch, model = Watch(layers, mode="auto"), Checkpoint(1, np.ones(2, "f4"), np.zeros(1, "i8"))
+    watch, model = (
+        BatchNormWatch(layers, mode="auto"),
+        Checkpoint(1, np.ones(2, "f4"), np.zeros(1, "i8")),
+    )
 
     def report(mean, variance):
         values = np.clip([[mean], [variance]], -1e38, 1e38)
-        return encode_report({"norm": Batches(*values)}, layers)
+        return encode_report({"norm": LayerInputs(*values)}, layers)
 
     for index, car in enumerate(HONEST[:24]):
         watch.add(car, 1, report(3.0 * index * are_unlike, 1.0), model)

@@ -6,15 +6,15 @@ from pathlib import Path
 
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.protocol.messages import Assignment, WantedJob
-from hetertrain_vehicle.releases.assignment import Choice
+from hetertrain_vehicle.releases.assignment import JobChoice
 from hetertrain_vehicle.settings import VehicleSettings
 
 TASK = "hetertrain_lab.driving:DrivingTask"
 
 
-def choice(directory: Path, **settings: object) -> Choice:
+def choice(directory: Path, **settings: object) -> JobChoice:
     made = VehicleSettings(node="car-1", state_directory=directory, **settings)
-    return Choice(made, silent_logger())
+    return JobChoice(made, silent_logger())
 
 
 def order(number: int, *jobs: str, package: str = "", task: str = TASK) -> Assignment:
@@ -22,5 +22,5 @@ def order(number: int, *jobs: str, package: str = "", task: str = TASK) -> Assig
     return Assignment(node="car-1", number=number, jobs=wanted)
 
 
-def taken(made: Choice) -> str | None:
+def taken(made: JobChoice) -> str | None:
     return None if made.job is None else made.job.job

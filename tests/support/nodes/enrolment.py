@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from hetertrain_core.identity.issued import Enrolment
+from hetertrain_core.identity.issued import VerifiedEnrolment
 
 URL = "https://cloud.example.org:8443"
 
@@ -21,5 +21,5 @@ def answer(*jobs: str, is_tls: bool = True, **broker: Any) -> dict[str, Any]:
     }
 
 
-def verified(*jobs: str, node: str = "car-1", **broker: Any) -> Enrolment:
-    return Enrolment(**answer(*jobs, **broker) | {"node": node})
+def verified(*jobs: str, node: str = "car-1", **broker: Any) -> VerifiedEnrolment:
+    return VerifiedEnrolment(**answer(*jobs, **broker) | {"node": node})

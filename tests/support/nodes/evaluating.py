@@ -7,17 +7,19 @@ from hetertrain_core.protocol.exchanges.queries import ReplyTaken
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.releases.files.downloads import Downloads
 from hetertrain_vehicle.queries import answering
-from hetertrain_vehicle.queries.evaluations import Evaluations, Run
+from hetertrain_vehicle.queries.evaluations import QueryEvaluations, ReadyEvaluation
 from hetertrain_vehicle.queries.queries import Answered, Queries
 
 
 class Evaluator:
-    """``fetch`` returns a file's bytes; ``measure`` takes a ``Run`` and the ``Evaluation``."""
+    """``fetch`` returns a file's bytes; ``measure`` takes a ``ReadyEvaluation`` and the
+    ``Evaluation``.
+    """
 
     def __init__(self, settings, fetch, measure):
         self.settings, self.fetch, self.measure = settings, fetch, measure
         self.downloads = Downloads(settings.directory / "files", silent_logger())
-        self.evaluations = Evaluations(settings, self.downloads)
+        self.evaluations = QueryEvaluations(settings, self.downloads)
         self.started, self.fetched, self.now, self.may_train = [], [], 0.0, True
         keys = settings.signer(), settings.verifier()
         self.questions = Queries(
@@ -46,7 +48,7 @@ class Evaluator:
         if isinstance(work, ReplyTaken):
             answering.settle(self.settings, work)
             return b""
-        if not isinstance(work, Run):
+        if not isinstance(work, ReadyEvaluation):
             reply = answering.answer_evaluation(self.settings, work, None)
             return b"" if reply is None else pack(reply)
         try:

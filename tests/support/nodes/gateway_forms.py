@@ -17,7 +17,7 @@ from unittest.mock import patch
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.evaluation.evaluation import Result
 from hetertrain_core.evaluation.messages import EvaluationReport
-from hetertrain_core.identity.check_in import Instructions, ShardJob
+from hetertrain_core.identity.check_in import CellJob, Instructions
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.exchanges.cell_status import CellStatus, ReportWanted
 from hetertrain_core.protocol.exchanges.reports import LogLines
@@ -27,11 +27,11 @@ from hetertrain_core.protocol.messages import NodeState
 from hetertrain_core.releases.messages import Release
 from hetertrain_core.releases.packages.packages import digest_of
 from hetertrain_core.transport import mqtt
-from hetertrain_edge.relay.shard_presence import Shard
+from hetertrain_edge.relay.shard_presence import ParentShard
 from hetertrain_edge.service import GatewayService, GatewaySettings
 from hetertrain_edge.shard.gateway import ShardGatewaySettings
 from hetertrain_lab.sim.stories.hostile.peers import JOB, LOOK_SECONDS, MEMBER, Peers
-from hetertrain_lab.sim.stories.hostile.stage import Sent, Stage
+from hetertrain_lab.sim.stories.hostile.stage import Sent, Surroundings
 from tests.support.builders import make_state
 from tests.support.paths import ROOT
 
@@ -40,7 +40,7 @@ FORMS = ("shared broker", "own broker", "shard", "depot", "depot without a job")
 NODE, CONTENT = "depot-1", b"a model"
 
 
-class Recorder(Stage):
+class Recorder(Surroundings):
     """Notes each frame with its side. Only the script lets time pass."""
 
     def __init__(self):
@@ -134,13 +134,13 @@ def new_service(form, given, stage, pipe):
         own = {"south_host": "cell.invalid"} if form == "own broker" else {}
         return GatewayService(GatewaySettings(**given, **own), host=stage)
     settings = ShardGatewaySettings(**given, south_host="cell.invalid", is_depot=form != "shard")
-    return GatewayService(settings, shard=Shard(pipe, settings.is_depot), host=stage)
+    return GatewayService(settings, shard=ParentShard(pipe, settings.is_depot), host=stage)
 
 
 def play(form, folder):
     """Return the recorder, and what the gateway has told its shard."""
     stage, job = Recorder(), topics.NO_JOB if form.endswith("job") else JOB
-    jobs = [ShardJob(name=JOB, is_running=True, certificate=None)]
+    jobs = [CellJob(name=JOB, is_running=True, certificate=None)]
     broker = {"broker_host": "a", "broker_port": 1, "broker_websocket_path": None}
     told = Instructions(is_to_drain=False, jobs=jobs, certificate="", rights=None, **broker)
     (folder / NODE).mkdir()

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from hetertrain._data.live.table import SignalsHeard
-from hetertrain_cloud.key_holder.holder import KeyHolder, Limits
+from hetertrain_cloud.key_holder.holder import KeyHolder, PlanLimits
 from hetertrain_cloud.key_holder.noise import simulated_noise
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.learning.policy import JobConfig, SyncPolicy, WeightPolicy
@@ -27,8 +27,8 @@ from hetertrain_core.protocol.messages import (
     Assignment,
     Begin,
     Chunk,
-    Outcome,
     Trained,
+    UpdateOutcome,
     Verdict,
     WantedJob,
 )
@@ -39,14 +39,14 @@ from hetertrain_core.storage.ledger import MemoryLedger
 from hetertrain_core.transport import mqtt
 from hetertrain_core.transport.pipes.pipe import DataChanged, ModelBuilt, TrainerReady, TrainFailed
 from hetertrain_vehicle.agent import Agent
-from hetertrain_vehicle.releases.assignment import Choice
+from hetertrain_vehicle.releases.assignment import JobChoice
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.trainer.process import trainer_supervisor
 from hetertrain_vehicle.trainer.process.trainer_supervisor import Said
 from tests.support.nodes.publishers import ANNA, FINGERPRINT, LIST
 
 NODE, JOB, LAYOUT, SIZE, RUN = "car", "fleet", "0123456789abcdef", 4, "000000000001"
-HOLDER = KeyHolder(MemoryLedger(), Limits(batch_min=2), noise=simulated_noise(0))
+HOLDER = KeyHolder(MemoryLedger(), PlanLimits(batch_min=2), noise=simulated_noise(0))
 IMPORT_SECONDS, DELAY_SECONDS = 3.0, 0.5
 NOON = datetime(2026, 6, 1, 12)
 
@@ -176,14 +176,14 @@ class Run(Host):
         self.settings = self.choice.settings()
         self.put(SignalsHeard(dict(data.signals), is_whole=True), 5.0)
 
-    def _assigned(self, settings: VehicleSettings) -> Choice:
+    def _assigned(self, settings: VehicleSettings) -> JobChoice:
         settings.directory.mkdir(parents=True)
         source, file = (settings.state_directory / name for name in ("task.py", "package"))
         source.write_text("A = 1")
         file.write_bytes(publish(archive(source), "anna", ANNA, LIST))
         package = digest_of(file.read_bytes())
         job = WantedJob(job=JOB, task="task:A", package=package, needs=(PRIVATE_NEED,))
-        choice = Choice(settings, silent_logger())
+        choice = JobChoice(settings, silent_logger())
         choice.take(Assignment(node=NODE, number=1, jobs=(job,)))
         choice.install(file)
         return choice
@@ -269,7 +269,7 @@ class Run(Host):
             elif isinstance(message, Begin):
                 message = replace(message, digest="")
             elif isinstance(message, Chunk):
-                verdict = Verdict(node=NODE, seq=message.seq, outcome=Outcome.MERGED)
+                verdict = Verdict(node=NODE, seq=message.seq, outcome=UpdateOutcome.MERGED)
                 self.send(DELAY_SECONDS, verdict)
                 self.report = bytes(message.payload)
                 message = replace(message, payload=bytes(len(message.payload)))

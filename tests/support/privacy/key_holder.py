@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hetertrain_cloud.key_holder.holder import KeyHolder, Limits
+from hetertrain_cloud.key_holder.holder import KeyHolder, PlanLimits
 from hetertrain_cloud.key_holder.noise import simulated_noise
 from hetertrain_core.privacy.masking import make_report
 from hetertrain_core.privacy.plan import Scope, make_terms
@@ -20,7 +20,7 @@ def terms(**changed):
 
 
 def holder(store=None, noise=None, **limits):
-    limits = Limits(batch_min=3, **limits)
+    limits = PlanLimits(batch_min=3, **limits)
     return KeyHolder(store or MemoryLedger(), limits, noise=noise or simulated_noise(0))
 
 

@@ -11,9 +11,9 @@ from sqlalchemy import select
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.cluster import outbox
 from hetertrain_cloud.cluster.lease import Lease, take_lease
-from hetertrain_cloud.cluster.member import Member
+from hetertrain_cloud.cluster.member import ClusterMember
 from hetertrain_cloud.cluster.publisher import Publisher
-from hetertrain_cloud.control.bucket.cache import Cache
+from hetertrain_cloud.control.bucket.cache import ObjectCache
 from hetertrain_cloud.control.bucket.objects import Objects
 from hetertrain_cloud.control.bucket.opening import check_store
 from hetertrain_cloud.control.db.tables import Job
@@ -71,16 +71,16 @@ class Cluster:
     def __init__(self, bench: Bench, bucket: MemoryBucket | None = None) -> None:
         self.bench, self.database, self.client = bench, bench.plane.database, bench.client()
         self.bucket = bucket or MemoryBucket()
-        cache = Cache(bench.directory / "cache", 1 << 20)
+        cache = ObjectCache(bench.directory / "cache", 1 << 20)
         self.objects = bench.plane.objects = Objects(
             self.database, self.bucket, cache, bench.clock.now
         )
         check_store(self.database, is_shared=True)
-        self.members: dict[str, Member] = {}
+        self.members: dict[str, ClusterMember] = {}
 
     def join(self, *names: str) -> None:
         for name in names:
-            self.members[name] = Member(self.objects, name, self.bench.directory / name)
+            self.members[name] = ClusterMember(self.objects, name, self.bench.directory / name)
             self.members[name].look([])
 
     def folder(self, supervisor: str, job: str = "fleet") -> Path:

@@ -57,7 +57,7 @@ from collections import defaultdict
 from fnmatch import fnmatch
 from unittest.mock import patch
 
-from hetertrain._cli.broker_check.demand import GATEWAY_TIER, Demand, Fleet, Rate, demands
+from hetertrain._cli.broker_check.demand import GATEWAY_TIER, Demand, FleetLoad, Rate, demands
 from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.link_events import Outgoing
@@ -77,7 +77,7 @@ KINDS = {
 """The kind of a connection, by the first pattern that matches its client id."""
 
 
-def scenario_of(fleet: Fleet, seconds: float, round_trip_seconds: float) -> Scenario:
+def scenario_of(fleet: FleetLoad, seconds: float, round_trip_seconds: float) -> Scenario:
     vehicles = {
         "count": fleet.online,
         "step_seconds": (0.8 * fleet.step_seconds, 1.25 * fleet.step_seconds),
@@ -101,7 +101,7 @@ def scenario_of(fleet: Fleet, seconds: float, round_trip_seconds: float) -> Scen
 
 
 def measure(
-    fleet: Fleet, start: float, end: float, round_trip_seconds: float = 0.04
+    fleet: FleetLoad, start: float, end: float, round_trip_seconds: float = 0.04
 ) -> dict[str, Demand]:
     """Return the mean rates of each kind's busiest connection between two virtual times."""
     sent: defaultdict[str, Rate] = defaultdict(Rate)
@@ -141,10 +141,10 @@ def measure(
 
 
 RUNS = (
-    (Fleet(vehicles=10, online=10, model_bytes=100_000), 5, 45, 0.04),
-    (Fleet(vehicles=100, online=100, model_bytes=100_000), 5, 65, 0.04),
-    (Fleet(vehicles=24, online=24, model_bytes=100_000, gateways=3), 5, 45, 0.04),
-    (Fleet(vehicles=3, online=3, model_bytes=45_000_000, step_seconds=1), 120, 240, 1.0),
+    (FleetLoad(vehicles=10, online=10, model_bytes=100_000), 5, 45, 0.04),
+    (FleetLoad(vehicles=100, online=100, model_bytes=100_000), 5, 65, 0.04),
+    (FleetLoad(vehicles=24, online=24, model_bytes=100_000, gateways=3), 5, 45, 0.04),
+    (FleetLoad(vehicles=3, online=3, model_bytes=45_000_000, step_seconds=1), 120, 240, 1.0),
 )
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from hetertrain_lab.sim.private.fleet import SimulatedPrivateFleet
 from hetertrain_lab.sim.private.key_holder import SimulatedKeyHolder
 from hetertrain_lab.sim.private.vehicle import PrivateVehicle, WatchedBudget
 from hetertrain_lab.sim.processes import JOB, GatewayProcess
-from hetertrain_lab.sim.scenario import NodePlan, Troubles, Vehicles, parse_scenario
+from hetertrain_lab.sim.scenario import NodePlan, Troubles, VehicleGroup, parse_scenario
 from hetertrain_vehicle.rules.privacy import PrivacyRules
 
 __all__ = ["JOB", "LAYOUT", "SIZE", "Car", "World"]
@@ -68,7 +68,7 @@ class Car(PrivateVehicle):
         self, world: World, name: str, cell: str, target=0.25, hides_timing=False, **rules
     ) -> None:
         fleet = world.fleet
-        super().__init__(fleet, NodePlan(name, SHAPE, "t3", Vehicles(count=1), cell=cell), 0)
+        super().__init__(fleet, NodePlan(name, SHAPE, "t3", VehicleGroup(count=1), cell=cell), 0)
         rules = {"fingerprint": world.trustee.fingerprint} | rules
         self.budget = WatchedBudget(fleet, name, PrivacyRules(**rules))
         self.world, self.target, self.orders, self.hides_timing = world, target, [], hides_timing

@@ -16,7 +16,7 @@ from cryptography import x509
 
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.identity.enrolment import Renewer, write_enrolment
-from hetertrain_core.identity.issued import Enrolment
+from hetertrain_core.identity.issued import VerifiedEnrolment
 from hetertrain_core.identity.security import read_certificate
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.exchanges.cell_status import HeldAssignments
@@ -37,7 +37,9 @@ URL, DEPOT = "https://testserver", "depot"
 def enrolled(years: Years, name: str, **claim: object) -> Path:
     """Enrol a node, and return its folder."""
     folder = years.directory / name
-    write_enrolment(folder, URL, Enrolment(**years.bench.enrol(years.admin, name, **claim)), None)
+    write_enrolment(
+        folder, URL, VerifiedEnrolment(**years.bench.enrol(years.admin, name, **claim)), None
+    )
     shutil.copy(years.directory / "keys" / f"{name}.key", folder / "node.key")
     return folder
 

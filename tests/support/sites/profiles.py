@@ -4,9 +4,9 @@ import math
 
 from hetertrain.site.plan import (
     Device,
-    Layer,
-    Link,
+    LayerSizes,
     Profile,
+    RankLink,
     Weight,
 )
 
@@ -21,9 +21,9 @@ def site(slowdowns, work=(1.0,) * 7, *, rate=math.inf, memory=math.inf, output=0
             memory,
             tuple(slowdown * each / 3 for each in work),
             tuple(slowdown * each * 2 / 3 for each in work),
-            (Link(rate),) * len(slowdowns),
+            (RankLink(rate),) * len(slowdowns),
         )
         for slowdown in slowdowns
     )
     weights = tuple(Weight(MB, (index,)) for index in range(len(work)))
-    return Profile((Layer("Block", output, saved),) * len(work), weights, devices)
+    return Profile((LayerSizes("Block", output, saved),) * len(work), weights, devices)

@@ -13,7 +13,7 @@ from hetertrain._task.arrays import save_initial
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.forecast.activity import Workload
 from hetertrain_cloud.forecast.costs import estimate, rounded
-from hetertrain_cloud.forecast.schedule import Schedule
+from hetertrain_cloud.forecast.schedule import UsageSchedule
 from hetertrain_cloud.operator.jobs.job_requests import create_job
 from hetertrain_cloud.operator.jobs.traffic import traffic_lines
 from hetertrain_cloud.schemas.jobs import JobShown
@@ -24,7 +24,7 @@ RESNET = 11_200_000
 
 
 def days_of(vehicles, minutes=40, days=4, options=(), **given):
-    schedule, options = Schedule(minutes_a_day=minutes), JobOptions(**dict(options))
+    schedule, options = UsageSchedule(minutes_a_day=minutes), JobOptions(**dict(options))
     work = Workload(vehicles=vehicles, size=1000, schedule=schedule, options=options, **given)
     return estimate(work).days[:days]
 
@@ -66,7 +66,7 @@ def test_a_large_fleet_on_a_plateau_shares_few_turns_and_evaluations():
 )
 def test_a_jobs_budget_bounds_the_range_and_says_when_it_binds(minutes, megabytes, text):
     options = JobOptions(megabytes_per_month=megabytes, evaluate_on_nodes=megabytes == 200)
-    schedule = Schedule(minutes_a_day=minutes)
+    schedule = UsageSchedule(minutes_a_day=minutes)
     costs = estimate(Workload(vehicles=12, size=RESNET, schedule=schedule, options=options))
     assert 100 < max(costs.first_megabytes.high, costs.later_megabytes.high) <= megabytes
     assert text in costs.budget_text
@@ -112,7 +112,7 @@ def test_a_turn_on_few_examples_is_priced_as_long_as_its_loss_may_make_it(option
 
 
 def test_a_fleet_that_trains_continuously_is_told_the_cost_and_its_bounds():
-    apart = Workload(vehicles=3, size=65_000, schedule=Schedule(never_together=True))
+    apart = Workload(vehicles=3, size=65_000, schedule=UsageSchedule(never_together=True))
     turns, fixed = estimate(apart), estimate(replace(apart, options=JobOptions(pacing="fixed")))
 
     assert (turns.trains_continuously, fixed.trains_continuously) == (False, True)

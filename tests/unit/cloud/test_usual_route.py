@@ -2,7 +2,7 @@
 
 import pytest
 
-from hetertrain_cloud.decisions.usual_route import DIRECT, ROUTE_SECONDS, Gateways
+from hetertrain_cloud.decisions.usual_route import DIRECT, ROUTE_SECONDS, KnownGateways
 from hetertrain_cloud.evaluation.routes import Routes, route_of
 from hetertrain_core.protocol.exchanges.shards import CellAddress, CellList, rank_key
 
@@ -13,7 +13,7 @@ def listing(*names):
     return CellList(number=1, cells=tuple(CellAddress(name=n, host="h", port=1) for n in names))
 
 
-GATEWAYS = Gateways(
+GATEWAYS = KnownGateways(
     listed=listing(FIRST, SECOND),
     shards={"first": FIRST, "second": SECOND, "depot_fleet": "depot"},
     expelled=frozenset({"stolen"}),
@@ -49,7 +49,7 @@ def test_another_gateway_takes_over_after_a_week_and_no_sooner():
 
 def test_a_depot_that_is_named_like_a_stored_route_does_not_get_its_vehicles():
     routes, stored = Routes(), route_of("roadside", "car")
-    routes.follow(Gateways(shards={"depot_fleet": stored}))
+    routes.follow(KnownGateways(shards={"depot_fleet": stored}))
     routes.hear("car", stored, 0.0)
     routes.hear("car", route_of("depot_fleet", "car"), 1.0)
     assert routes.is_usual("car", stored)
@@ -58,7 +58,7 @@ def test_a_depot_that_is_named_like_a_stored_route_does_not_get_its_vehicles():
 def test_a_shard_takes_over_a_limited_number_of_vehicles(monkeypatch):
     monkeypatch.setattr("hetertrain_cloud.evaluation.routes.CELL_NODES_MAX", 2)
     routes, shard = Routes(), route_of("first", "")
-    routes.follow(Gateways(listed=listing(FIRST), shards={"first": FIRST}))
+    routes.follow(KnownGateways(listed=listing(FIRST), shards={"first": FIRST}))
     for route in (DIRECT, shard):
         for car in "abc":
             routes.hear(car, route, 0.0)

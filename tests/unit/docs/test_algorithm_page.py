@@ -16,7 +16,7 @@ from hetertrain._task.arrays import layout_of_arrays
 from hetertrain_cloud.aggregator.merge.class_pool import ClassPool, are_unlike, fleet_shares
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_core import codec
-from hetertrain_core.aggregation.momentum import TURNS, Block, Together, push, push_turns
+from hetertrain_core.aggregation.momentum import TURNS, MatrixBlock, Together, push, push_turns
 from hetertrain_core.learning import algorithm
 from hetertrain_core.learning.classes.shares import decode_shares, encode_shares
 from hetertrain_core.learning.policy import SYNC_PRESETS, WEIGHT_PRESETS
@@ -209,7 +209,7 @@ def test_versions_follow_the_formulas(preset: str, fleet: str) -> None:
 @pytest.mark.parametrize(("size", "steps"), [(1, 10), (100, 3)])
 def test_a_matrix_follows_the_formulas(size: float, steps: int) -> None:
     rng, formulas, state = np.random.default_rng(0), Momentum(steps), {}
-    block, steady = Block(slice(None), 8, slice(None), slice(None)), rng.normal(size=50)
+    block, steady = MatrixBlock(slice(None), 8, slice(None), slice(None)), rng.normal(size=50)
     for v in range(90):
         x, rho = size * rng.normal(size=(8, 50)), rng.uniform(0.5, 1)
         g = rng.normal(size=(8, 50)) + steady * (-0.5 if v % 30 == 9 else 0.6)
@@ -222,7 +222,7 @@ def test_a_matrix_follows_the_formulas(size: float, steps: int) -> None:
 
 @pytest.mark.parametrize(("first", "scale"), [(1, 100), (1, 1), (900, 100), (2001, 100)])
 def test_turns_follow_the_formulas(first: int, scale: float) -> None:
-    rng, block = np.random.default_rng(0), Block(slice(0, 400), 8, slice(0, 8), slice(0, 50))
+    rng, block = np.random.default_rng(0), MatrixBlock(slice(0, 400), 8, slice(0, 8), slice(0, 50))
     x, u, state = scale * rng.normal(size=(8, 50)), 0, {TURNS: np.array([first - 1.0])}
     for k in range(first, first + 20):
         d = rng.normal(0.2, 1, size=(8, 50))

@@ -25,7 +25,7 @@ from hetertrain_core.aggregation.gate import Gate
 from hetertrain_core.base.errors import FrameError, PayloadError
 from hetertrain_core.codec.levels import write_block
 from hetertrain_core.codec.payload import head, whole
-from hetertrain_core.codec.planes import Replica, Source
+from hetertrain_core.codec.planes import PlaneReplica, PlaneSource
 from hetertrain_core.identity import signing
 from hetertrain_core.identity.security import Signer, Verifier, load_or_make_key
 from hetertrain_core.learning import moments
@@ -222,7 +222,7 @@ def test_the_independent_agent_adds_what_the_encoder_writes_in_version_3(budget:
 def test_both_rebuild_a_model_from_planes() -> None:
     sample = VECTORS["planes"]
     held, model = (np.frombuffer(unhex(sample[key]), "<f4") for key in ("held", "model"))
-    source, ours, theirs = Source(model), Replica(held.copy()), []
+    source, ours, theirs = PlaneSource(model), PlaneReplica(held.copy()), []
     for segment, pairs in enumerate(sample["stages"]):
         stages = {stage: unhex(content) for stage, content in pairs}
         for stage, content in stages.items():

@@ -16,21 +16,23 @@ from hetertrain_core.base.errors import FrameError
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.learning.policy import SYNC_PRESETS, Statistics, WeightPolicy
 from hetertrain_core.protocol.frames import pack, unpack, unpack_as
-from hetertrain_core.protocol.messages import Outcome, Update, Verdict
+from hetertrain_core.protocol.messages import Update, UpdateOutcome, Verdict
 from hetertrain_core.storage.store import FILE, Store
 from hetertrain_edge.updates.backlog import PAGE_BYTES, SPARE_BYTES, Backlog, Loaded
-from hetertrain_edge.updates.forwarding import Form, Forwarding
-from hetertrain_edge.updates.gateway import Batch, Gateway
+from hetertrain_edge.updates.forwarding import Forwarding, PartialForm
+from hetertrain_edge.updates.gateway import ForwardedBatch, Gateway
 from tests.support.builders import LAYOUT, SIZE, make_update
 
 SAP = SYNC_PRESETS["sap"]
-MERGED = Verdict(node="gateway", seq=0, outcome=Outcome.MERGED)
+MERGED = Verdict(node="gateway", seq=0, outcome=UpdateOutcome.MERGED)
 
 
 class Edge:
     """A backlog and its machine; ``restart`` is what a kill leaves."""
 
-    def __init__(self, directory: Path, form: Form = Form.BUNDLE, size: int = SIZE) -> None:
+    def __init__(
+        self, directory: Path, form: PartialForm = PartialForm.BUNDLE, size: int = SIZE
+    ) -> None:
         self.directory, self.form, self.size = directory, form, size
         self.run_id = ""
         self.store: Store | None = None
@@ -55,9 +57,9 @@ class Edge:
 
     def hold_back(self) -> None:
         """Have something in flight, so that all that comes waits."""
-        self.machine.in_flight = Batch((), self.run_id)
+        self.machine.in_flight = ForwardedBatch((), self.run_id)
 
-    def accept(self, *keys: tuple[str, int], base_version: int = 99) -> Batch | None:
+    def accept(self, *keys: tuple[str, int], base_version: int = 99) -> ForwardedBatch | None:
         forward = None
         for key in keys:
             update = make_update(*key, base_version=base_version)
@@ -68,7 +70,7 @@ class Edge:
         self.store.commit(1.0)
         return forward
 
-    def send_up(self, batch: Batch | None) -> list[tuple[str, int]]:
+    def send_up(self, batch: ForwardedBatch | None) -> list[tuple[str, int]]:
         """Put a batch into the outbox; return its updates as the cloud gets them."""
         assert batch is not None
         passage = self.forwarding.begin(batch, self.machine)
@@ -85,7 +87,7 @@ class Edge:
         self.store.commit(2.0)
         return list(contributors(content))
 
-    def settle(self, verdict: Verdict = MERGED) -> Batch | None:
+    def settle(self, verdict: Verdict = MERGED) -> ForwardedBatch | None:
         """Take the cloud's verdict; return what goes up next."""
         ready = self.machine.handle(verdict, 2.0)
         self.backlog.outbox.settle()
@@ -108,8 +110,8 @@ def gateway(tmp_path: Path) -> Edge:
     return Edge(tmp_path)
 
 
-@pytest.mark.parametrize("form", [Form.BUNDLE, Form.ENCODED])
-def test_a_kill_at_any_point_sends_each_update_up_once(tmp_path: Path, form: Form) -> None:
+@pytest.mark.parametrize("form", [PartialForm.BUNDLE, PartialForm.ENCODED])
+def test_a_kill_at_any_point_sends_each_update_up_once(tmp_path: Path, form: PartialForm) -> None:
     """Before its batch is in the outbox, while that flies, and after a refusal of a part of it."""
     gateway = Edge(tmp_path, form)
     gateway.accept(("n0", 1), ("n1", 1), ("n2", 1))
@@ -123,7 +125,9 @@ def test_a_kill_at_any_point_sends_each_update_up_once(tmp_path: Path, form: For
     assert gateway.machine.in_flight.keys == (("n0", 1), ("n1", 1), ("n2", 1))
     assert list(gateway.machine.waiting.updates) == [("n0", 2)]
 
-    gateway.settle(Verdict(node="gateway", seq=1, outcome=Outcome.REJECTED, known=(("n1", 1),)))
+    gateway.settle(
+        Verdict(node="gateway", seq=1, outcome=UpdateOutcome.REJECTED, known=(("n1", 1),))
+    )
     assert gateway.restart() is None
     gateway.hold_back()
     assert [sorted(keys) for keys in gateway.drain()] == [[("n0", 1), ("n0", 2), ("n2", 1)]]
@@ -198,7 +202,7 @@ def disk_bytes(directory: Path) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1_000, 100_000])
 def test_a_backlog_takes_no_more_of_the_disk_than_it_may(tmp_path: Path, size: int) -> None:
-    gateway, limit = Edge(tmp_path, Form.ENCODED, size), 20 << 20
+    gateway, limit = Edge(tmp_path, PartialForm.ENCODED, size), 20 << 20
     gateway.backlog.inbox_bytes_max = limit
     gateway.hold_back()
     update = make_update("n0", 0, np.full(size, 0.1, np.float32), base_version=99)

@@ -8,7 +8,7 @@ import pytest
 import zstandard
 
 from hetertrain_cloud.control.nodes import live as live_module
-from hetertrain_cloud.control.nodes.job_news import Part
+from hetertrain_cloud.control.nodes.job_news import JobPart
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_core.base.errors import FrameError
 from hetertrain_core.base.logging import silent_logger
@@ -172,7 +172,7 @@ def test_a_parked_cars_status_outlasts_an_outage_a_restart_and_a_lost_report(tmp
 
     cloud.fetch(depot, 10)
     assert replace(FAILED, recent=b"pairs") in cloud.releases()
-    assert cloud.job_news.peek()["fleet", "car"].part is Part.FAILED
+    assert cloud.job_news.peek()["fleet", "car"].part is JobPart.FAILED
     seen = cloud.node("car")
     assert (seen.state.steps, seen.at, cloud.is_online("car")) == (49, -3600, False)
 

@@ -25,9 +25,9 @@ from hetertrain_core.learning.policy import (
 from hetertrain_core.learning.recipe import RECIPE
 from hetertrain_core.protocol.events import Tick
 from hetertrain_core.protocol.frames import pack, unpack_as
-from hetertrain_core.protocol.messages import Bundle, Outcome, PartialSums, Reason, Update
-from hetertrain_edge.updates.forwarding import Form, Forwarding, Passage
-from hetertrain_edge.updates.gateway import Batch, Gateway
+from hetertrain_core.protocol.messages import Bundle, PartialSums, Reason, Update, UpdateOutcome
+from hetertrain_edge.updates.forwarding import Forwarding, PartialForm, Passage
+from hetertrain_edge.updates.gateway import ForwardedBatch, Gateway
 from tests.support.builders import (
     SIZE,
     at_once,
@@ -53,7 +53,7 @@ def partial_of(updates: list[Update], size: int = SIZE, cap: int = 100) -> Parti
 class Edge:
     """Writes partials of a large model; what is on its disk survives ``restart``."""
 
-    def __init__(self, directory: Path, form: Form = Form.ENCODED) -> None:
+    def __init__(self, directory: Path, form: PartialForm = PartialForm.ENCODED) -> None:
         self.directory, self.form = directory, form
         self.restart()
         self.rng = np.random.default_rng(1)
@@ -79,10 +79,10 @@ class Edge:
         run_id: str = "",
         statistics: dict[int, Statistics] | None = None,
     ) -> bytes:
-        passage = Passage(Batch((), run_id), self.form, WEIGHTS, partial=partial)
+        passage = Passage(ForwardedBatch((), run_id), self.form, WEIGHTS, partial=partial)
         return self.forwarding.write(passage, self.seq, statistics or {}, budget_bytes)
 
-    def settled(self, outcome: Outcome = Outcome.MERGED) -> None:
+    def settled(self, outcome: UpdateOutcome = UpdateOutcome.MERGED) -> None:
         self.forwarding.settled(self.seq, outcome)
 
 
@@ -164,7 +164,7 @@ def test_a_crash_at_any_point_leaves_the_same_residual(gateway: Edge, crash: str
                 # The outbox had not forgotten it yet.
                 one.restart()
                 one.forwarding.recover(one.seq, content, partial)
-                one.settled(Outcome.DUPLICATE)
+                one.settled(UpdateOutcome.DUPLICATE)
     assert contents["crashing"] == contents["whole"]
 
 
@@ -173,13 +173,13 @@ def test_a_refused_partial_takes_its_residual_back(gateway: Edge) -> None:
     gateway.settled()
     partial = gateway.some_work()
     first = gateway.write(partial)
-    gateway.settled(Outcome.REJECTED)
+    gateway.settled(UpdateOutcome.REJECTED)
     assert gateway.write(partial) == first
 
 
 def test_what_cannot_be_used_or_is_of_another_run_is_not_carried_on(gateway: Edge) -> None:
     gateway.write(gateway.some_work())
-    gateway.settled(Outcome.QUARANTINED)
+    gateway.settled(UpdateOutcome.QUARANTINED)
     partial = gateway.some_work()
     fresh = Edge(gateway.directory / "fresh")
     fresh.seq = gateway.seq
@@ -188,15 +188,18 @@ def test_what_cannot_be_used_or_is_of_another_run_is_not_carried_on(gateway: Edg
     gateway.settled()
     for _ in range(2):  # Refused once, and put together again.
         assert gateway.write(partial, run_id="another") == fresh.write(partial, run_id="another")
-        gateway.settled(Outcome.REJECTED)
+        gateway.settled(UpdateOutcome.REJECTED)
 
 
 def test_another_form_leaves_the_residual_for_later_and_counts_it_once(gateway: Edge) -> None:
     done, sent = np.zeros(LARGE), np.zeros(LARGE)
-    for form in (Form.ENCODED, Form.EXACT, Form.ENCODED):
+    for form in (PartialForm.ENCODED, PartialForm.EXACT, PartialForm.ENCODED):
         partial = gateway.some_work()
         content = gateway.write(partial, budget_bytes=LARGE)
-        gateway.form = {Form.ENCODED: Form.EXACT, Form.EXACT: Form.ENCODED}[form]
+        gateway.form = {
+            PartialForm.ENCODED: PartialForm.EXACT,
+            PartialForm.EXACT: PartialForm.ENCODED,
+        }[form]
         gateway.restart()
         if gateway.forwarding.leaves_out(content):
             gateway.forwarding.recover(gateway.seq, content, partial)
@@ -208,11 +211,11 @@ def test_another_form_leaves_the_residual_for_later_and_counts_it_once(gateway: 
 
 
 def test_exact_updates_go_up_in_whichever_form_is_less(tmp_path: Path) -> None:
-    forwarding = Edge(tmp_path, Form.EXACT).forwarding
+    forwarding = Edge(tmp_path, PartialForm.EXACT).forwarding
     combiner = Gateway(gate=Gate("", LARGE, 0, 64), policy=SYNC_PRESETS["sap"], weights=WEIGHTS)
     sums_bytes = 2 * 8 * LARGE
-    for num_bytes, form in ((sums_bytes - 1, Form.BUNDLE), (sums_bytes, Form.EXACT)):
-        batch = Batch((Queued(("n0", 1), 0, num_bytes), Queued(("n1", 1), 1, 0)), "")
+    for num_bytes, form in ((sums_bytes - 1, PartialForm.BUNDLE), (sums_bytes, PartialForm.EXACT)):
+        batch = ForwardedBatch((Queued(("n0", 1), 0, num_bytes), Queued(("n1", 1), 1, 0)), "")
         assert forwarding.begin(batch, combiner).form is form
 
 
@@ -250,11 +253,11 @@ def test_a_bundle_gives_the_same_sums_as_its_updates_and_as_their_partial() -> N
         partial.add(update, codec.parse(update.payload, SIZE), Statistics())
     machines[1].handle(sums_of("gateway", 1, None, partial), 1.0)
     ready = machines[2].handle(bundled(updates, {}), 1.0)
-    assert ready.verdict.outcome is Outcome.MERGED
+    assert ready.verdict.outcome is UpdateOutcome.MERGED
     assert len(ready.persist) == 1
     assert len({machine.open.digest() for machine in machines}) == 1
     again = machines[2].handle(bundled(updates, {}), 1.1)
-    assert again.verdict.outcome is Outcome.DUPLICATE
+    assert again.verdict.outcome is UpdateOutcome.DUPLICATE
 
 
 def test_each_update_of_a_bundle_is_examined_and_a_bad_one_is_named() -> None:
@@ -264,8 +267,10 @@ def test_each_update_of_a_bundle_is_examined_and_a_bad_one_is_named() -> None:
     bad = replace(make_update("n2", 1), payload=b"broken")
     updates = [make_update("n0", 1), make_update("n1", 1), bad, make_update("n3", 1)]
     ready = machine.handle(bundled(updates, {}), 1.0)
-    assert ready.verdict.outcome is Outcome.MERGED
-    assert [(each.node, each.outcome) for each in ready.refused] == [("n2", Outcome.QUARANTINED)]
+    assert ready.verdict.outcome is UpdateOutcome.MERGED
+    assert [(each.node, each.outcome) for each in ready.refused] == [
+        ("n2", UpdateOutcome.QUARANTINED)
+    ]
     assert machine.open.contributions.keys() == {("n0", 1), ("n1", 1), ("n3", 1)}
 
 
@@ -276,7 +281,7 @@ def test_what_a_gateway_admitted_in_time_is_weighed_as_then_however_late_it_come
     machine.statistics = {1000: Statistics(7)}
     late = make_update("n0", 1, base_version=3)
     refused = machine.handle(late, 1.0).verdict
-    assert refused.outcome is Outcome.REJECTED
+    assert refused.outcome is UpdateOutcome.REJECTED
     assert machine.handle(bundled([late], {3: Statistics(40)}), 1.0).refused == ()
     assert machine.open.groups[3].examples_cap == 40
 
@@ -309,7 +314,7 @@ def test_malformed_sums_and_bundles_are_quarantined(content: PartialSums | Bundl
     machine.statistics = {base: Statistics() for base in range(GROUPS_MAX + 1)}
     machine.checkpoint = make_checkpoint(GROUPS_MAX)
     verdict = machine.handle(content, 1.0).verdict
-    assert (verdict.outcome, verdict.reason) == (Outcome.QUARANTINED, Reason.CONTENT)
+    assert (verdict.outcome, verdict.reason) == (UpdateOutcome.QUARANTINED, Reason.CONTENT)
 
 
 def with_norm(partial: Partial, norm: float) -> None:
@@ -333,7 +338,7 @@ def test_sums_that_could_overflow_or_do_not_fit_are_quarantined(change, code: Re
     machine, partial = make_aggregator(), partial_of([make_update("n0", 1)], cap=1 << 16)
     change(partial)
     verdict = machine.handle(sums_of("gateway", 1, None, partial), 1.0).verdict
-    assert (verdict.outcome, verdict.reason) == (Outcome.QUARANTINED, code)
+    assert (verdict.outcome, verdict.reason) == (UpdateOutcome.QUARANTINED, code)
     assert not machine.open.contributions
 
 
@@ -384,9 +389,9 @@ def test_a_partial_cannot_claim_another_weight_than_its_updates_have(
     honest = replace(claimed(machine, version), seq=2)
     lying = claimed(machine, version, **lie)
     verdict = machine.handle(lying, 50.0).verdict
-    assert (verdict.outcome, verdict.reason) == (Outcome.QUARANTINED, code)
+    assert (verdict.outcome, verdict.reason) == (UpdateOutcome.QUARANTINED, code)
     assert not machine.open.contributions
-    assert machine.handle(honest, 50.0).verdict.outcome is Outcome.MERGED
+    assert machine.handle(honest, 50.0).verdict.outcome is UpdateOutcome.MERGED
 
 
 @pytest.mark.parametrize("base", ["newest", "older", "forgotten"])
@@ -401,7 +406,7 @@ def test_a_partial_moves_the_model_no_further_than_its_updates_could(base, lie) 
     verdict = machine.handle(claimed(machine, version, **lie), 50.0).verdict
     machine.handle(Tick(), 99.0)
 
-    assert verdict.outcome is Outcome.MERGED
+    assert verdict.outcome is UpdateOutcome.MERGED
     assert 0 < np.linalg.norm(machine.checkpoint.vector - before.vector) <= limit.norm_limit
 
 
@@ -412,26 +417,26 @@ def test_a_bundle_cannot_say_what_was_usual_beyond_what_can_have_been() -> None:
     huge = make_update("car", 1, 1000.0, base_version=3, examples=1 << 40)
     for usual in (Statistics(1 << 41, 1e9), Statistics()):
         verdict = machine.handle(bundled([huge], {3: usual}), 50.0).verdict
-        assert verdict.outcome is Outcome.MERGED
+        assert verdict.outcome is UpdateOutcome.MERGED
         assert machine.open.mass.total <= EXAMPLES_CAP_FIRST
         moves = np.linalg.norm(work_in(machine.open)) / machine.open.mass.total
         assert moves <= 1.01 * CHANGE_MAX * RECIPE.weighing.norm_limit_medians * usual_now
         machine.open, machine.seen = Partial(), Seen()
 
 
-@pytest.mark.parametrize("form", [Form.BUNDLE, Form.EXACT])
+@pytest.mark.parametrize("form", [PartialForm.BUNDLE, PartialForm.EXACT])
 @pytest.mark.parametrize("lies_first", [False, True])
 def test_what_a_gateway_says_was_usual_changes_nothing_of_anothers_work(
-    form: Form, *, lies_first: bool
+    form: PartialForm, *, lies_first: bool
 ) -> None:
     """What was usual at a forgotten version is known from gateways only, and weighs work on it."""
     machine = busy_cloud()
     del machine.statistics[3]
 
-    def send(gateway: str, cap: int, seq: int = 1) -> Outcome:
+    def send(gateway: str, cap: int, seq: int = 1) -> UpdateOutcome:
         update, usual = make_update(f"car-{gateway}", 1, base_version=3), Statistics(cap, 0.3)
         arrived: Bundle | PartialSums = bundled([update], {3: usual})
-        if form is Form.EXACT:
+        if form is PartialForm.EXACT:
             partial = Partial()
             partial.add(update, codec.parse(update.payload, SIZE), usual)
             arrived = sums_of("", 1, None, partial)
@@ -439,10 +444,12 @@ def test_what_a_gateway_says_was_usual_changes_nothing_of_anothers_work(
         return machine.handle(arrived, 50.0).verdict.outcome
 
     if lies_first:
-        assert send("lying", 1) is Outcome.MERGED
-        assert send("honest", 400) is Outcome.REJECTED  # It comes again with the next version.
+        assert send("lying", 1) is UpdateOutcome.MERGED
+        assert (
+            send("honest", 400) is UpdateOutcome.REJECTED
+        )  # It comes again with the next version.
         assert machine.handle(Tick(), 60.0).new_version is not None
-    assert send("honest", 400, seq=2) is Outcome.MERGED
-    assert send("lying", 1, seq=2) is Outcome.REJECTED
+    assert send("honest", 400, seq=2) is UpdateOutcome.MERGED
+    assert send("lying", 1, seq=2) is UpdateOutcome.REJECTED
     assert machine.open.contributions.keys() == {("car-honest", 1)}
     np.testing.assert_allclose(work_in(machine.open), 100 * 0.1, rtol=1e-6)

@@ -10,21 +10,27 @@ import pytest
 from hetertrain_core.aggregation.gate import Gate
 from hetertrain_core.aggregation.queue import BATCH_UPDATES_MAX
 from hetertrain_core.aggregation.relay import sums_of
-from hetertrain_core.aggregation.update import Contribution, Group, Partial
+from hetertrain_core.aggregation.update import BaseGroup, Contribution, Partial
 from hetertrain_core.learning.policy import SYNC_PRESETS, Statistics, SyncPolicy, WeightPolicy
 from hetertrain_core.protocol.events import Tick
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.messages import (
     QUARANTINED_MAX,
     Flushed,
-    Outcome,
     Pull,
     Sync,
     Update,
+    UpdateOutcome,
     Verdict,
 )
 from hetertrain_core.protocol.model import Model
-from hetertrain_edge.updates.gateway import CELL_SHARE, REFUSED_SECONDS, Batch, BatchPolicy, Gateway
+from hetertrain_edge.updates.gateway import (
+    CELL_SHARE,
+    REFUSED_SECONDS,
+    BatchPolicy,
+    ForwardedBatch,
+    Gateway,
+)
 from tests.support.builders import (
     LAYOUT,
     SIZE,
@@ -49,10 +55,10 @@ def make_gateway(members: int = 4) -> Gateway:
 
 def flying(gateway: Gateway) -> None:
     """Have something in flight, so that all that comes waits."""
-    gateway.in_flight = Batch((), gateway.gate.run_id)
+    gateway.in_flight = ForwardedBatch((), gateway.gate.run_id)
 
 
-def summed(gateway: Gateway, updates: list[Update], batch: Batch) -> Partial:
+def summed(gateway: Gateway, updates: list[Update], batch: ForwardedBatch) -> Partial:
     """Add up a batch as a gateway does when it goes."""
     partial = Partial()
     for update in updates:
@@ -83,7 +89,7 @@ def test_one_partial_is_in_flight_and_updates_gather_meanwhile() -> None:
     assert gateway.handle(make_update("n0", 1), 1.0).forward is not None
     assert gateway.handle(make_update("n1", 1), 1.1).forward is None
     assert gateway.handle(make_update("n2", 1), 9.0).forward is None
-    ready = gateway.handle(Verdict(node="gateway", seq=1, outcome=Outcome.MERGED), 9.1)
+    ready = gateway.handle(Verdict(node="gateway", seq=1, outcome=UpdateOutcome.MERGED), 9.1)
     assert ready.forward is not None
     assert ready.forward.keys == (("n1", 1), ("n2", 1))
 
@@ -109,14 +115,14 @@ def test_a_gateways_own_rhythm_decides_by_time_or_size_and_a_sync_or_pull_still_
         assert gateway.handle(make_update(node, seq), 2.0).forward is None
     assert gateway.handle(Tick(), 60.9).forward is None
     assert gateway.handle(Tick(), 61.0).forward is not None
-    gateway.handle(Verdict(node="gateway", seq=1, outcome=Outcome.MERGED), 62.0)
+    gateway.handle(Verdict(node="gateway", seq=1, outcome=UpdateOutcome.MERGED), 62.0)
     sizes = []
     for seq in range(10, 20):
         sizes.append(gateway.waiting.num_bytes)
         if gateway.handle(make_update("n0", seq), 63.0).forward is not None:
             break
     assert 1000 < sizes[-1] < 2000
-    gateway.handle(Verdict(node="gateway", seq=2, outcome=Outcome.MERGED), 64.0)
+    gateway.handle(Verdict(node="gateway", seq=2, outcome=UpdateOutcome.MERGED), 64.0)
     gateway.handle(make_update("n0", 20), 65.0)
     assert gateway.handle(Pull(), 66.0).forward is not None
 
@@ -130,7 +136,7 @@ def test_a_gateway_weighs_exactly_as_the_cloud_would() -> None:
     for update in updates:
         gateway.handle(update, 1.0)
         direct.handle(update, 1.0)
-    forward = gateway.handle(Verdict(node="g", seq=0, outcome=Outcome.MERGED), 1.1).forward
+    forward = gateway.handle(Verdict(node="g", seq=0, outcome=UpdateOutcome.MERGED), 1.1).forward
     partial = summed(gateway, updates, forward)
     through.handle(sums_of("gateway", 1, None, partial), 1.2)
     assert through.open.digest() == direct.open.digest()
@@ -154,7 +160,7 @@ def test_after_a_new_configuration_a_gateway_weighs_all_that_it_has_as_the_cloud
         cloud.handle(update, 1.0)
     assert (gateway.policy, gateway.gate.max_lag) == (policy, 3)
 
-    forward = gateway.handle(Verdict(node="g", seq=0, outcome=Outcome.MERGED), 70.0).forward
+    forward = gateway.handle(Verdict(node="g", seq=0, outcome=UpdateOutcome.MERGED), 70.0).forward
     assert summed(gateway, updates, forward).digest() == cloud.open.digest()
 
 
@@ -180,8 +186,8 @@ def test_what_the_cloud_has_of_a_refused_batch_is_done_with_and_the_rest_goes_ag
     flying(gateway)
     for node in ("n0", "n1"):
         gateway.handle(make_update(node, 1), 1.0)
-    gateway.handle(Verdict(node="gateway", seq=0, outcome=Outcome.MERGED), 1.1)
-    verdict = Verdict(node="gateway", seq=1, outcome=Outcome.REJECTED, known=(("n0", 1),))
+    gateway.handle(Verdict(node="gateway", seq=0, outcome=UpdateOutcome.MERGED), 1.1)
+    verdict = Verdict(node="gateway", seq=1, outcome=UpdateOutcome.REJECTED, known=(("n0", 1),))
     ready = gateway.handle(verdict, 1.2)
     assert ready.done == (("n0", 1),)
     assert ready.forward.keys == (("n1", 1),)
@@ -191,7 +197,7 @@ def test_after_a_refusal_nothing_goes_up_until_a_version_came_or_a_while_has_pas
     gateway = make_gateway()
     gateway.handle(make_update("n0", 1), 1.0)
     for refused_at in (1.1, 40.0):
-        gateway.handle(Verdict(node="gateway", seq=1, outcome=Outcome.REJECTED), refused_at)
+        gateway.handle(Verdict(node="gateway", seq=1, outcome=UpdateOutcome.REJECTED), refused_at)
         held = gateway.handle(Tick(), refused_at + REFUSED_SECONDS - 0.1)
         assert (held.forward, held.wake_at) == (None, refused_at + REFUSED_SECONDS)
         assert gateway.waiting_for().code == "version"
@@ -206,7 +212,7 @@ def test_after_a_rollback_the_new_runs_work_goes_up_at_once() -> None:
     gateway = make_gateway(members=1)  # There is nobody else to wait for.
     gateway.handle(make_update("n0", 1), 1.0)
     gateway.handle(announced(1, 1, run_id="another"), 2.0)
-    gateway.handle(Verdict(node="gateway", seq=1, outcome=Outcome.REJECTED), 3.0)
+    gateway.handle(Verdict(node="gateway", seq=1, outcome=UpdateOutcome.REJECTED), 3.0)
     update = replace(make_update("n0", 2, base_version=1), run_id="another")
     assert gateway.handle(update, 4.0).forward is not None
 
@@ -215,8 +221,8 @@ def test_an_update_is_durable_before_its_verdict_and_a_repeat_is_a_duplicate() -
     gateway = make_gateway()
     first = gateway.handle(make_update("n0", 1), 1.0)
     again = gateway.handle(make_update("n0", 1), 1.1)
-    assert (first.persist, first.verdict.outcome) == (make_update("n0", 1), Outcome.MERGED)
-    assert (again.persist, again.verdict.outcome) == (None, Outcome.DUPLICATE)
+    assert (first.persist, first.verdict.outcome) == (make_update("n0", 1), UpdateOutcome.MERGED)
+    assert (again.persist, again.verdict.outcome) == (None, UpdateOutcome.DUPLICATE)
 
 
 def test_a_days_updates_go_up_in_batches_that_fit_a_frame_and_none_is_forgotten(
@@ -230,7 +236,7 @@ def test_a_days_updates_go_up_in_batches_that_fit_a_frame_and_none_is_forgotten(
     batches = []
     while gateway.in_flight is not None:
         batches.append(len(gateway.in_flight.updates))
-        gateway.handle(Verdict(node="gateway", seq=1, outcome=Outcome.MERGED), 99.0)
+        gateway.handle(Verdict(node="gateway", seq=1, outcome=UpdateOutcome.MERGED), 99.0)
     assert batches == [1, 10, 10, 10, 5]
 
 
@@ -241,7 +247,7 @@ def test_a_full_partial_fits_a_frame_whatever_its_nodes_are_called() -> None:
     for number in range(BATCH_UPDATES_MAX):
         key = (f"{number:064d}", worst[0])
         partial.contributions[key] = Contribution(key[0], *worst)
-    partial.groups[0] = Group(1, np.zeros(SIZE, np.int64))
+    partial.groups[0] = BaseGroup(1, np.zeros(SIZE, np.int64))
     assert sums_of("gateway", 1, None, partial)
 
 
@@ -262,7 +268,7 @@ def test_only_a_run_that_ended_makes_orphans() -> None:
     ready = gateway.handle(announced(1, 1, run_id="another"), 3.0)
     assert ready.done == (("n0", 1), ("n0", 2))
     assert gateway.num_orphaned == 2
-    gateway.handle(Verdict(node="gateway", seq=1, outcome=Outcome.REJECTED), 4.0)
+    gateway.handle(Verdict(node="gateway", seq=1, outcome=UpdateOutcome.REJECTED), 4.0)
     assert (gateway.num_orphaned, gateway.nodes()) == (3, set())
     assert gateway.num_discarded == 3
 
@@ -281,10 +287,10 @@ def test_a_cell_that_is_served_an_older_version_after_a_power_cut_is_not_refused
     gateway.serve(7, {7: Statistics()})
     for seq, base in ((1, 7), (2, 200)):
         update = make_update("n0", seq, base_version=base)
-        assert gateway.handle(update, 2.0).verdict.outcome is Outcome.MERGED
+        assert gateway.handle(update, 2.0).verdict.outcome is UpdateOutcome.MERGED
     gateway.handle(announced(201, 201), 3.0)
     late = gateway.handle(make_update("n0", 3, base_version=7), 4.0)
-    assert late.verdict.outcome is Outcome.REJECTED
+    assert late.verdict.outcome is UpdateOutcome.REJECTED
 
 
 def test_updates_that_go_up_one_by_one_are_no_more_than_the_cloud_takes() -> None:
@@ -295,7 +301,7 @@ def test_updates_that_go_up_one_by_one_are_no_more_than_the_cloud_takes() -> Non
         gateway.handle(make_update("n0", seq), 1.0)
     sizes = []
     while gateway.in_flight is not None:
-        gateway.handle(Verdict(node="gateway", seq=1, outcome=Outcome.MERGED), 9.0)
+        gateway.handle(Verdict(node="gateway", seq=1, outcome=UpdateOutcome.MERGED), 9.0)
         sizes.append(0 if gateway.in_flight is None else len(gateway.in_flight.updates))
     assert len(sizes) > 2
     assert sum(sizes) == 11
@@ -308,8 +314,8 @@ def test_a_reflashed_vehicles_number_is_free_once_the_cloud_has_the_original():
     assert gateway.handle(make_update("n0", 1), 1.0).forward
     gateway.handle(announced(1, 0, 1), 1.0)
     assert gateway.handle(update, 2.0).persist is None
-    gateway.handle(Verdict(node="edge", seq=1, outcome=Outcome.MERGED), 3.0)
+    gateway.handle(Verdict(node="edge", seq=1, outcome=UpdateOutcome.MERGED), 3.0)
     assert gateway.handle(update, 4.0).persist == update
     assert gateway.handle(Pull(), 5.0).forward
-    gateway.handle(Verdict(node="edge", seq=2, outcome=Outcome.MERGED), 5.0)
-    assert gateway.handle(update, 6.0).verdict.outcome is Outcome.DUPLICATE
+    gateway.handle(Verdict(node="edge", seq=2, outcome=UpdateOutcome.MERGED), 5.0)
+    assert gateway.handle(update, 6.0).verdict.outcome is UpdateOutcome.DUPLICATE

@@ -14,8 +14,8 @@ from hetertrain_lab.baselines.turns import (
     FEDAVG,
     FEDBUFF,
     Baseline,
-    Settings,
-    Turn,
+    BaselineSettings,
+    OfferedTurn,
     plan_turns,
     train_in_turns,
 )
@@ -60,13 +60,13 @@ def test_no_step_takes_a_variance_beyond_the_nodes_own(rule):
 @pytest.mark.parametrize(("method", "bases"), [(FEDAVG, [0, 1]), (FEDBUFF, [0, 0, 0])])
 def test_a_car_waits_for_the_next_round_while_its_trip_lasts(method, bases):
     (car, *_), seen = scenario_of().learning.nodes(1, 0), []
-    turns = [Turn(start, end, car, 1, 1, 10.0) for start, end in ((0, 99), (1, 5), (2, 99))]
+    turns = [OfferedTurn(start, end, car, 1, 1, 10.0) for start, end in ((0, 99), (1, 5), (2, 99))]
 
     def train(_turn, base):
         seen.append(base.version)
         return base.vector
 
-    settings = Settings(1, 1, 1, 1, 0.001)
+    settings = BaselineSettings(1, 1, 1, 1, 0.001)
     list(Baseline(Server(FIRST), turns, train, method=method, settings=settings).rounds())
     assert seen == bases
 
@@ -90,7 +90,10 @@ def run(method, settings):
 
 @pytest.mark.parametrize(
     ("method", "settings"),
-    [(FEDAVG, Settings(1, 0.01, 2, 2)), (FEDADAM, Settings(0.03, 0.01, 2, 2, 0.004))],
+    [
+        (FEDAVG, BaselineSettings(1, 0.01, 2, 2)),
+        (FEDADAM, BaselineSettings(0.03, 0.01, 2, 2, 0.004)),
+    ],
 )
 def test_any_task_is_trained_until_the_first_round_after_its_steps(method, settings):
     found, errors = run(method, settings)
@@ -99,7 +102,7 @@ def test_any_task_is_trained_until_the_first_round_after_its_steps(method, setti
 
 
 def test_the_best_model_so_far_stands_after_a_divergence():
-    found, errors = run(FEDAVG, Settings(1e30, 0.01, 1, 1))
+    found, errors = run(FEDAVG, BaselineSettings(1e30, 0.01, 1, 1))
     assert "the loss is" in found.stopped
     assert list(errors) == [35, 120]
     assert found.chosen[120].model.version == 0

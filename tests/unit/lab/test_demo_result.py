@@ -18,8 +18,8 @@ from rich.console import Console
 from hetertrain_core.evaluation.evaluation import Result, summarise
 from hetertrain_core.protocol.messages import NodeState
 from hetertrain_lab.demo.ending import held_out_of, show_ending, verdict
-from hetertrain_lab.demo.fleet import Fleet
-from hetertrain_lab.demo.references import Reference, References
+from hetertrain_lab.demo.fleet import ProcessFleet
+from hetertrain_lab.demo.references import BaselineModels, References
 from hetertrain_lab.demo.run import (
     LABELS,
     DemoSettings,
@@ -27,7 +27,7 @@ from hetertrain_lab.demo.run import (
     plan_fleet,
     why_no_result,
 )
-from hetertrain_lab.reports.report import POOLED, Report, Run
+from hetertrain_lab.reports.report import POOLED, Run, RunReport
 from tests.support.waiting import WAIT_SECONDS
 
 
@@ -58,7 +58,7 @@ def end_slowly(is_ready):
 
 
 def test_the_cloud_may_take_longer_to_end_than_the_nodes(tmp_path):
-    fleet = Fleet(plan_fleet(DemoSettings(directory=tmp_path), "sap"))
+    fleet = ProcessFleet(plan_fleet(DemoSettings(directory=tmp_path), "sap"))
     context = multiprocessing.get_context("fork")
     cloud = context.Process(target=end_slowly, args=(is_ready := context.Event(),), name="cloud")
     cloud.start()
@@ -76,7 +76,7 @@ def make_run(policy: str, r2: float, steps: int) -> Run:
     return Run(label=LABELS[policy], vehicles=vehicles, **figures)
 
 
-REPORT = Report(
+REPORT = RunReport(
     title="driving: 12 vehicles, 2 gateways",
     settings={},
     runs=(make_run("sap", 0.99, 1000), make_run("fedavg", 0.6, 60)),
@@ -87,7 +87,7 @@ REPORT = Report(
 ANSWERS = ("Version 9 runs", ("CO2", "1"), [("predicted", "8.1"), ("actual", "7.3")])
 
 
-def screen(report: Report, model: Path = Path("/runs/model")) -> str:
+def screen(report: RunReport, model: Path = Path("/runs/model")) -> str:
     console = Console(file=io.StringIO(), width=80)
     show_ending(console, report, ANSWERS, Path("/runs/report.html"), model)
     return console.file.getvalue()
@@ -113,7 +113,7 @@ def test_the_sides_are_compared_by_their_last_models_and_the_file_has_its_own_fi
         return [Result(node="cloud", metrics={"r2": r2})]
 
     best = replace(REPORT, runs=(make_run("sap", 0.995, 1000),))
-    found = {POOLED: Reference(best=results(0.999), last=results(0.98), stopped="")}
+    found = {POOLED: BaselineModels(best=results(0.999), last=results(0.98), stopped="")}
     report = References(task="", nodes=(), seed=0).add_to(replace(REPORT, best=best), found)
 
     assert verdict(report)[0] == "Heter-Train has less error than pooled training and FedAvg."

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 from hetertrain import Node, Task
 from hetertrain_core.base.errors import TrainError
 from hetertrain_lab.demo.references import References
-from hetertrain_lab.reports.report import POOLED, Report, Run, _advice
+from hetertrain_lab.reports.report import POOLED, Run, RunReport, _advice
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
 from hetertrain_lab.sim.learning.pooling import pool_data
 
@@ -174,7 +174,7 @@ def test_a_generator_still_prepares_the_pooled_models_task():
 def test_the_report_says_beside_the_figure_that_batches_were_not_mixed():
     baseline = references(Personal)
     run = Run(label="the fleet", final={"error": 1.0})
-    empty = Report(title="", settings={}, runs=(run,), dense_bytes_per_update=1)
+    empty = RunReport(title="", settings={}, runs=(run,), dense_bytes_per_update=1)
     report = baseline.add_to(empty, baseline.pooled())
 
     assert report.figures("error")[POOLED][1].endswith("batches not mixed")

@@ -17,7 +17,7 @@ from hetertrain_cloud.operator.queries.query_commands import BOUNDS
 from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
-from hetertrain_lab.reports.privacy_report import Outcome, PrivacyReport
+from hetertrain_lab.reports.privacy_report import JobOutcome, PrivacyReport
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
 from hetertrain_lab.trial import private
 from hetertrain_lab.trial.analysis.verdict import job_command
@@ -48,7 +48,7 @@ def summary(*values):
 
 def compare(monkeypatch, mse):
     """Return the report of a trial whose plain job is cut short, and that job's limit of steps."""
-    plain = Outcome(label="plain job", summary=summary(mse), days=0.25, megabytes=1.0)
+    plain = JobOutcome(label="plain job", summary=summary(mse), days=0.25, megabytes=1.0)
     run = Mock(return_value=replace(plain, is_cut_short=True))
     monkeypatch.setattr(private, "run_plain_job", run)
     task = FleetTask(f"{Line.__module__}:Line", {}, 0, {})

@@ -16,8 +16,8 @@ from hetertrain_core.protocol.messages import NodeState
 from hetertrain_lab.reports.live import FleetView, human_bytes, sparkline
 from hetertrain_lab.reports.report import (
     POOLED,
-    Report,
     Run,
+    RunReport,
     _draw_metric,
     _speed,
     overview,
@@ -50,7 +50,7 @@ FLEET = Run(
     updates_by_lag={0: 5, 3: 1},
     vehicles=(VEHICLE,),
 )
-RECORD = Report(
+RECORD = RunReport(
     title="test",
     settings={"vehicles": 1},
     runs=(FLEET, Run(label="synchronous", curve=((0.0, 0.1),), final={"r2": 0.5})),

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from hetertrain._task import Node
-from hetertrain_cloud.forecast.schedule import DAY_SECONDS, Schedule, plan_trips
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, UsageSchedule, plan_trips
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_lab.built_in import arrived
 from hetertrain_lab.sim.learning.arrival import with_share
@@ -14,7 +14,7 @@ from hetertrain_lab.sim.scenario import parse_scenario
 
 
 def month(seed="1", **keys):
-    return plan_trips(Schedule(**keys), 10, 30 * DAY_SECONDS, seed)
+    return plan_trips(UsageSchedule(**keys), 10, 30 * DAY_SECONDS, seed)
 
 
 def minutes_a_day(trips):

@@ -6,7 +6,7 @@ import pytest
 
 from hetertrain_core.evaluation.messages import BlobChunk
 from hetertrain_core.link.service import first_state
-from hetertrain_core.link.uplink.received import Cause, ReceivedBytes, by_cause
+from hetertrain_core.link.uplink.received import DownloadCause, ReceivedBytes, by_cause
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.exchanges.files import FileChunk
 from hetertrain_core.protocol.frames import pack
@@ -40,7 +40,7 @@ def piece(letter, kind=FileChunk):
 )
 def test_a_frame_counts_once_for_its_cause(topic, frame, cause):
     received = ReceivedBytes()
-    received.files = {"a" * 64: Cause.PACKAGE, "b" * 64: Cause.RELEASE}
+    received.files = {"a" * 64: DownloadCause.PACKAGE, "b" * 64: DownloadCause.RELEASE}
     received.count(topic, frame)
     split = by_cause(replace(STATE, bytes_down=len(frame), received=received.counts))
     assert {name: each for name, each in split.items() if each} == {cause: len(frame)}

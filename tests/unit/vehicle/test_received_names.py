@@ -10,7 +10,7 @@ from pydantic import ValidationError
 
 from hetertrain_core.base.errors import CredentialError, FrameError
 from hetertrain_core.base.logging import silent_logger
-from hetertrain_core.identity.check_in import ShardJob
+from hetertrain_core.identity.check_in import CellJob
 from hetertrain_core.identity.issued import verify_enrolment
 from hetertrain_core.privacy.statistics import check_file_name
 from hetertrain_core.protocol.exchanges.files import FileChunk, FileRequest
@@ -20,7 +20,7 @@ from hetertrain_core.releases.files.downloads import Downloads
 from hetertrain_core.releases.messages import Recall, Release
 from hetertrain_core.releases.packages.packages import sign_release
 from hetertrain_core.releases.release import Manifest
-from hetertrain_vehicle.releases.assignment import Choice
+from hetertrain_vehicle.releases.assignment import JobChoice
 from hetertrain_vehicle.releases.stored_assignment import FILE
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.compat.stored import files
@@ -101,7 +101,7 @@ def test_no_job_node_or_released_file_has_a_path_for_a_name(name: str) -> None:
         with pytest.raises(ValidationError):
             Manifest(job=job, number=1, version=0, files={key: file})
     with pytest.raises(ValidationError):
-        ShardJob(name=name, is_running=True, certificate=None)
+        CellJob(name=name, is_running=True, certificate=None)
 
 
 @pytest.mark.parametrize("name", [*OWNERS_FILES, "/x", "a/../../b", "a\0", "a\n", ""])
@@ -170,7 +170,7 @@ def test_code_from_over_the_air_is_never_taken_for_installed(
     (file := tmp_path.joinpath(*parts).with_suffix(".py")).parent.mkdir(parents=True)
     file.touch()
     monkeypatch.syspath_prepend(tmp_path.joinpath(*parts[:depth]))
-    made = Choice(VehicleSettings(node="car", state_directory=tmp_path / "kept"), LOG)
+    made = JobChoice(VehicleSettings(node="car", state_directory=tmp_path / "kept"), LOG)
 
     made.take(job_of(f"{'.'.join(parts[depth:])}:Task"))
 

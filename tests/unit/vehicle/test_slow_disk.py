@@ -16,8 +16,8 @@ from hetertrain_core.protocol.messages import Assignment
 from hetertrain_core.releases.files.downloads import Downloads
 from hetertrain_core.storage.counts import CountsFile
 from hetertrain_core.storage.store import FILE, Store
-from hetertrain_vehicle.releases.assignment import Choice
-from hetertrain_vehicle.trainer.data.batches import Position
+from hetertrain_vehicle.releases.assignment import JobChoice
+from hetertrain_vehicle.trainer.data.batches import ReadPosition
 from hetertrain_vehicle.trainer.trainer_state import TrainerState
 from tests.support.builders import SlowDisk
 from tests.support.nodes.virtual_agent import NODE, Data, Run
@@ -33,18 +33,18 @@ def store(tmp_path):
 
 
 def test_a_trainers_older_state_stays_until_the_newer_is_synced(tmp_path, monkeypatch):
-    TrainerState(tmp_path).save_position(Position(1), "files")
+    TrainerState(tmp_path).save_position(ReadPosition(1), "files")
     answers, waited = threading.Event(), []
     monkeypatch.setattr(os, "fsync", lambda _: waited.append(answers.wait(WAIT_SECONDS)))
     monkeypatch.setattr("hetertrain_vehicle.trainer.trainer_state.POSITION_SECONDS_MIN", 0.0)
     state = TrainerState(tmp_path, has_threads=True)
     for batches in range(2, 100):
-        state.save_position(Position(batches), "files")
-    state.save_position(Position(100), "files", is_last=True)
-    assert TrainerState(tmp_path).load_position("files") == Position(1)
+        state.save_position(ReadPosition(batches), "files")
+    state.save_position(ReadPosition(100), "files", is_last=True)
+    assert TrainerState(tmp_path).load_position("files") == ReadPosition(1)
     answers.set()
     state.close()
-    assert TrainerState(tmp_path).load_position("files") == Position(100)
+    assert TrainerState(tmp_path).load_position("files") == ReadPosition(100)
     assert waited == [True] * 4, "file and folder, for the first save and the last"
 
 
@@ -73,7 +73,7 @@ def test_an_order_is_followed_before_it_is_synced(tmp_path):
     run, disk, jobs = Run(tmp_path, Data()), SlowDisk(), []
     run.after(5, lambda: setattr(run.agent._driver.store, "writer", disk))
     run.send(6, Assignment(node=NODE, number=2))
-    finish, kept = disk.finish, lambda: Choice(run.choice.owner_settings, silent_logger()).job
+    finish, kept = disk.finish, lambda: JobChoice(run.choice.owner_settings, silent_logger()).job
     disk.finish = lambda: jobs.append((run.choice.job, bool(kept()))) or finish()
     run.live(10)
     assert (jobs, kept()) == ([(None, True)], None)

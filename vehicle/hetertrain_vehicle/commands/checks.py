@@ -14,9 +14,9 @@ from hetertrain._cli.doctor.checks_node import check_control, node_checks
 from hetertrain._cli.doctor.run import (
     BUSY,
     SECONDS_MAX,
-    Check,
-    Finding,
-    Status,
+    CheckStatus,
+    DoctorCheck,
+    DoctorFinding,
     failed,
     ok,
     skipped,
@@ -32,10 +32,10 @@ from hetertrain_core.base.reasons import Refusal, refusal_in
 from hetertrain_core.base.text import printable
 from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.link.uplink.uplink import Uplink
-from hetertrain_vehicle.commands.probes import END_SECONDS, WITHOUT_CUDA, Outcome, run_probe
+from hetertrain_vehicle.commands.probes import END_SECONDS, WITHOUT_CUDA, ProbeOutcome, run_probe
 from hetertrain_vehicle.commands.task_check import try_on_vehicle
 from hetertrain_vehicle.link.used_broker import used_broker
-from hetertrain_vehicle.releases.assignment import WITHOUT_TORCH, Choice, against_sandbox
+from hetertrain_vehicle.releases.assignment import WITHOUT_TORCH, JobChoice, against_sandbox
 from hetertrain_vehicle.releases.installed_package import InstalledPackage
 from hetertrain_vehicle.releases.report_check import check_reports
 from hetertrain_vehicle.running_settings import running_settings
@@ -54,14 +54,16 @@ UNIT = "hetertrain-vehicle.service"
 OR_INSTALL = "or install the task on the vehicle and set task, which needs no sandbox"
 OR_CPU = "or set trainer_device to cpu"
 ADVICE = {
-    Outcome.FAILED: "fix the reported error",
-    Outcome.NOT_INSTALLED: "check task and PYTHONPATH, and that what the task imports is installed",
-    Outcome.LATE: SLOW,
-    Outcome.NO_SANDBOX: "fix the reported error: until then no code runs over the air",
+    ProbeOutcome.FAILED: "fix the reported error",
+    ProbeOutcome.NOT_INSTALLED: (
+        "check task and PYTHONPATH, and that what the task imports is installed"
+    ),
+    ProbeOutcome.LATE: SLOW,
+    ProbeOutcome.NO_SANDBOX: "fix the reported error: until then no code runs over the air",
 }
 
 
-def vehicle_checks(settings: VehicleSettings) -> list[Check]:
+def vehicle_checks(settings: VehicleSettings) -> list[DoctorCheck]:
     """Return a vehicle's checks.
 
     Raises:
@@ -72,7 +74,7 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
     takes_code = settings.fleet_key is not None and not settings.job and not settings.task
     choice = None
     if not settings.job:
-        choice = Choice.of_agent(settings)
+        choice = JobChoice.of_agent(settings)
         settings = choice.settings()
     sandbox = settings.sandbox(None) if takes_code or settings.needs_sandbox else None
     cell, endpoint = used_broker(settings)
@@ -92,12 +94,14 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
     # Its process is ended before: after starting, training, a brief evaluation and its exit.
     trial_limit = 2 * seconds + 4 * GRACE_SECONDS + SPARE_SECONDS
     return [
-        Check(("task",), lambda: [_check_task(settings, choice, seconds)], trial_limit, SLOW),
+        DoctorCheck(("task",), lambda: [_check_task(settings, choice, seconds)], trial_limit, SLOW),
         *node,
         link,
         control,
-        Check(("sandbox",), lambda: [_check_sandbox(settings, sandbox, seconds)], limit, SLOW),
-        Check(("gpu",), lambda: [_check_gpu(settings, sandbox, seconds)], 2 * limit, SLOW),
+        DoctorCheck(
+            ("sandbox",), lambda: [_check_sandbox(settings, sandbox, seconds)], limit, SLOW
+        ),
+        DoctorCheck(("gpu",), lambda: [_check_gpu(settings, sandbox, seconds)], 2 * limit, SLOW),
         *_statistics_checks(settings),
         *_report_checks(settings.directory / FOLDER),
         *_unit_checks(settings),
@@ -115,12 +119,14 @@ def _with_agents_flags(given: VehicleSettings) -> VehicleSettings:
     return given.model_copy(update={name: getattr(running, name) for name in wanted})
 
 
-def _check_control_behind_depot(settings: VehicleSettings, depot: str) -> Finding:
+def _check_control_behind_depot(settings: VehicleSettings, depot: str) -> DoctorFinding:
     """Check the way to the API, which a vehicle does not need while its depot carries renewals."""
     found, name = check_control(settings), read_depot(depot)[0]
-    if found.status is not Status.FAILED:
+    if found.status is not CheckStatus.FAILED:
         # The broker that the API advertises is not this vehicle's.
-        return found if found.status is Status.SKIPPED else ok(f"{settings.control_url} answers")
+        return (
+            found if found.status is CheckStatus.SKIPPED else ok(f"{settings.control_url} answers")
+        )
     advice = (
         f"nothing, if the vehicle has no other network: the depot {name} carries its renewals, "
         "but only until the certificate expires"
@@ -128,7 +134,7 @@ def _check_control_behind_depot(settings: VehicleSettings, depot: str) -> Findin
     return warning(found.found, advice)
 
 
-def _statistics_checks(settings: VehicleSettings) -> list[Check]:
+def _statistics_checks(settings: VehicleSettings) -> list[DoctorCheck]:
     """Return a row that times the start of the statistics' reader, if the owner allows any."""
     if not (settings.statistics_files or settings.statistics_signals):
         return []
@@ -136,7 +142,7 @@ def _statistics_checks(settings: VehicleSettings) -> list[Check]:
 
     advice = f"until it loads, the vehicle refuses queries: check the installation; {BUSY}"
 
-    def run() -> list[Finding]:
+    def run() -> list[DoctorFinding]:
         began = time.monotonic()
         try:
             reader = answering.start_reader(Path(tempfile.gettempdir()))
@@ -151,25 +157,29 @@ def _statistics_checks(settings: VehicleSettings) -> list[Check]:
             )
         ]
 
-    return [Check(("statistics",), run, answering.LOAD_SECONDS + SPARE_SECONDS, advice)]
+    return [DoctorCheck(("statistics",), run, answering.LOAD_SECONDS + SPARE_SECONDS, advice)]
 
 
-def _report_checks(folder: Path) -> list[Check]:
+def _report_checks(folder: Path) -> list[DoctorCheck]:
     """Return a row for the application's reports, if the vehicle has had a release."""
-    row = Check(("reports",), lambda: [check_reports(folder)], SECONDS_MAX, BUSY)
+    row = DoctorCheck(("reports",), lambda: [check_reports(folder)], SECONDS_MAX, BUSY)
     return [row] if any(folder.glob(f"*/{REPORTS}")) else []
 
 
-def _unit_checks(settings: VehicleSettings) -> list[Check]:
+def _unit_checks(settings: VehicleSettings) -> list[DoctorCheck]:
     """Return a row for the systemd unit's access to the GPU, if the vehicle would use one."""
     if settings.trainer_device == "cpu" or not hardware.has_gpu():
         return []
     return [
-        Check(("systemd gpu",), lambda: [obstacles.check_unit_devices(UNIT)], SPARE_SECONDS, SLOW)
+        DoctorCheck(
+            ("systemd gpu",), lambda: [obstacles.check_unit_devices(UNIT)], SPARE_SECONDS, SLOW
+        )
     ]
 
 
-def _check_task(settings: VehicleSettings, choice: Choice | None, seconds: float) -> Finding:
+def _check_task(
+    settings: VehicleSettings, choice: JobChoice | None, seconds: float
+) -> DoctorFinding:
     """Train one step as a trainer does, or say why the vehicle has nothing to train."""
     task, declined = settings.task, _declined(choice)
     if declined and choice is not None and choice.job is None:
@@ -187,12 +197,12 @@ def _check_task(settings: VehicleSettings, choice: Choice | None, seconds: float
         )
         return warning(f"not tested: the agent has yet to fetch the package of {task}", advice)
     found = _check_step(settings, None if choice is None else choice.code, seconds)
-    if declined and declined.status is Status.FAILED and found.status is Status.OK:
+    if declined and declined.status is CheckStatus.FAILED and found.status is CheckStatus.OK:
         return warning(f"{found.found}; {declined.found}", declined.advice)
     return found
 
 
-def _declined(choice: Choice | None) -> Finding | None:
+def _declined(choice: JobChoice | None) -> DoctorFinding | None:
     if choice is None or not choice.refused:
         return None
     text = printable("; ".join(f"it declines {j}: {why}" for j, why in choice.refused.items()))
@@ -206,7 +216,7 @@ def _declined(choice: Choice | None) -> Finding | None:
     return failed(text, f"{remedy}, unless the vehicle is not meant to train")
 
 
-def _check_step(settings: VehicleSettings, code: Path | None, seconds: float) -> Finding:
+def _check_step(settings: VehicleSettings, code: Path | None, seconds: float) -> DoctorFinding:
     sys.stderr.write(f"training one step, for up to {seconds:g} s …\n")
     try:
         trial = try_on_vehicle(settings, code, steps=1, seconds=seconds, is_brief=True)
@@ -215,7 +225,7 @@ def _check_step(settings: VehicleSettings, code: Path | None, seconds: float) ->
         if isinstance(error, NoDataError) and settings.record_signals:
             return warning(f"not tested: {cause}", "try again once the vehicle has recorded a trip")
         if cause.startswith(("task_unsupported", "ModuleNotFoundError")):
-            return failed(cause, ADVICE[Outcome.NOT_INSTALLED])
+            return failed(cause, ADVICE[ProbeOutcome.NOT_INSTALLED])
         is_late = cause.startswith("it took longer")
         return failed(str(error), SLOW if is_late else "correct the task, or this vehicle's data")
     found = f"{settings.task} trained one step{' in the sandbox' * settings.needs_sandbox}"
@@ -230,7 +240,9 @@ def _check_step(settings: VehicleSettings, code: Path | None, seconds: float) ->
     return ok(found)
 
 
-def _check_sandbox(settings: VehicleSettings, sandbox: Sandbox | None, seconds: float) -> Finding:
+def _check_sandbox(
+    settings: VehicleSettings, sandbox: Sandbox | None, seconds: float
+) -> DoctorFinding:
     """Enter the sandbox, and say what it leaves open on this kernel."""
     weak = "; ".join(weaknesses())
     holds = (
@@ -243,14 +255,14 @@ def _check_sandbox(settings: VehicleSettings, sandbox: Sandbox | None, seconds: 
     if refusal := against_sandbox(settings):
         return failed(refusal, f"{obstacles.kernel_remedy()}; {OR_INSTALL}")
     probed = run_probe("sandbox", "", sandbox, seconds)
-    if probed.outcome is Outcome.WORKS:
+    if probed.outcome is ProbeOutcome.WORKS:
         if weaknesses(allow_older_landlock=True):
             return warning(holds, f"{obstacles.kernel_remedy()}; {OR_INSTALL}")
         return ok(holds)
     return failed(probed.cause, ADVICE[probed.outcome])
 
 
-def _check_gpu(settings: VehicleSettings, sandbox: Sandbox | None, seconds: float) -> Finding:
+def _check_gpu(settings: VehicleSettings, sandbox: Sandbox | None, seconds: float) -> DoctorFinding:
     """Train a step where a task would, and name the cause of a failure."""
     is_optional = settings.trainer_device == "auto"
     device = "cuda" if is_optional else settings.trainer_device
@@ -263,21 +275,21 @@ def _check_gpu(settings: VehicleSettings, sandbox: Sandbox | None, seconds: floa
     if against_sandbox(settings):  # Only installed tasks can run here, and they run outside.
         sandbox = None
     probed = run_probe("gpu", device, sandbox, seconds)
-    if probed.outcome is Outcome.WORKS:
+    if probed.outcome is ProbeOutcome.WORKS:
         return ok(f"{device} trains{' in the sandbox' if sandbox else ''}")
     found = f"{device}: {probed.cause}"
     if WITHOUT_CUDA in probed.cause:
         return (warning if is_optional else failed)(found, f"{obstacles.torch_remedy()}; {OR_CPU}")
-    if probed.outcome is Outcome.NOT_INSTALLED and is_optional:
+    if probed.outcome is ProbeOutcome.NOT_INSTALLED and is_optional:
         return skipped(f"not used: {probed.cause}")
     return failed(found, _gpu_advice(probed.outcome, device, sandbox, seconds))
 
 
-def _gpu_advice(outcome: Outcome, device: str, sandbox: Sandbox | None, seconds: float) -> str:
+def _gpu_advice(outcome: ProbeOutcome, device: str, sandbox: Sandbox | None, seconds: float) -> str:
     """Return the remedy for a step that failed: it concerns the sandbox, permissions or PyTorch."""
-    if outcome in (Outcome.LATE, Outcome.NO_SANDBOX):
+    if outcome in (ProbeOutcome.LATE, ProbeOutcome.NO_SANDBOX):
         return ADVICE[outcome]
-    if sandbox and run_probe("gpu", device, None, seconds).outcome is Outcome.WORKS:
+    if sandbox and run_probe("gpu", device, None, seconds).outcome is ProbeOutcome.WORKS:
         return (
             "it works outside the sandbox: report this with the driver's version; meanwhile "
             f"install the task on the vehicle, {OR_CPU}"

@@ -68,8 +68,8 @@ from hetertrain_core.transport import mqtt
 from hetertrain_vehicle.commands.task_check import TaskCheck, try_on_vehicle
 from hetertrain_vehicle.driver.driver import VehicleDriver
 from hetertrain_vehicle.dry_run import task_steps
-from hetertrain_vehicle.releases.assignment import Choice
-from hetertrain_vehicle.rules.budgets import Ledger
+from hetertrain_vehicle.releases.assignment import JobChoice
+from hetertrain_vehicle.rules.budgets import BudgetLedger
 from hetertrain_vehicle.rules.permission import Circumstances
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.trainer.process.trainer_process import node_of
@@ -131,7 +131,7 @@ class Nowhere:
 
 
 def inspect(
-    settings: VehicleSettings, *, steps: int, is_dry_run: bool, choice: Choice | None = None
+    settings: VehicleSettings, *, steps: int, is_dry_run: bool, choice: JobChoice | None = None
 ) -> Leaving:
     """Find out what would leave the vehicle: the update in the outbox if there is one, and no dry
     run is wanted; else what ``steps`` steps of training make. ``choice`` has the job's package.
@@ -189,7 +189,7 @@ def _driver(settings: VehicleSettings) -> Iterator[tuple[VehicleDriver, Outbox, 
         )
         uplink = Uplink(settings.state(), tier, sign=settings.signer())
         driver = VehicleDriver(worker, uplink, outbox, nowhere, nowhere, silent_logger())
-        ledger = Ledger(settings.directory, settings.limits, silent_logger())
+        ledger = BudgetLedger(settings.directory, settings.limits, silent_logger())
         driver.circumstances = Circumstances(
             budgets=ledger.shown(),
             month_bytes=ledger.month_bytes,
@@ -232,7 +232,7 @@ def _offer(driver: VehicleDriver, outbox: Outbox, pending: Pending) -> None:
     driver.recover(0.0)
 
 
-def _try(settings: VehicleSettings, choice: Choice | None, steps: int) -> TaskCheck:
+def _try(settings: VehicleSettings, choice: JobChoice | None, steps: int) -> TaskCheck:
     """Train and evaluate: here, or in the sandbox if the task needs that."""
     if settings.task is None:
         if choice is not None and choice.refused:

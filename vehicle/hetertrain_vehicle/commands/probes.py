@@ -26,7 +26,7 @@ WITHOUT_CUDA = "is built without CUDA"
 _FRAME = re.compile(r'File "([^<"][^"]*)", line (\d+) in ')
 
 
-class Outcome(IntEnum):
+class ProbeOutcome(IntEnum):
     """How a probe ended; its exit code."""
 
     WORKS = 0
@@ -37,14 +37,14 @@ class Outcome(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Probed:
+class ProbeResult:
     """A probe's outcome, and its cause unless it works."""
 
-    outcome: Outcome
+    outcome: ProbeOutcome
     cause: str = ""
 
 
-def run_probe(name: str, subject: str, sandbox: Sandbox | None, seconds: float) -> Probed:
+def run_probe(name: str, subject: str, sandbox: Sandbox | None, seconds: float) -> ProbeResult:
     """Try the ``gpu`` that ``subject`` names, or only the ``sandbox``."""
     with tempfile.TemporaryDirectory(prefix="hetertrain-doctor-") as folder:
         if sandbox is not None:  # A running trainer keeps its scratch folder to itself.
@@ -61,13 +61,15 @@ def run_probe(name: str, subject: str, sandbox: Sandbox | None, seconds: float) 
         if process.returncode is None:
             return _end_late(process, log, seconds)
         code, said = process.returncode, log.read_text(encoding="utf-8", errors="replace")
-    if code == Outcome.WORKS:
-        return Probed(Outcome.WORKS)
+    if code == ProbeOutcome.WORKS:
+        return ProbeResult(ProbeOutcome.WORKS)
     if code < 0:
         hint = ", perhaps because memory ran out" if code == -signal.SIGKILL else ""
-        return Probed(Outcome.FAILED, f"its process was killed by signal {-code}{hint}")
+        return ProbeResult(ProbeOutcome.FAILED, f"its process was killed by signal {-code}{hint}")
     cause = said.strip().rpartition("\n")[2][:500] or f"ended with code {code}"
-    return Probed(Outcome(code) if code in list(Outcome) else Outcome.FAILED, cause)
+    return ProbeResult(
+        ProbeOutcome(code) if code in list(ProbeOutcome) else ProbeOutcome.FAILED, cause
+    )
 
 
 def _has_ended(process: subprocess.Popen[bytes], seconds: float) -> bool:
@@ -76,7 +78,7 @@ def _has_ended(process: subprocess.Popen[bytes], seconds: float) -> bool:
     return process.returncode is not None
 
 
-def _end_late(process: subprocess.Popen[bytes], log: Path, seconds: float) -> Probed:
+def _end_late(process: subprocess.Popen[bytes], log: Path, seconds: float) -> ProbeResult:
     """End a probe; say where it stood, and how much of the time it computed."""
     from hetertrain_vehicle.trainer.process.trainer_process import (
         group_seconds,  # No probe needs its imports.
@@ -90,7 +92,7 @@ def _end_late(process: subprocess.Popen[bytes], log: Path, seconds: float) -> Pr
     frame = _FRAME.search(log.read_text(encoding="utf-8", errors="replace"))
     place = f", in {frame[1]}, line {frame[2]}" if frame else ""
     cause = f"still loading after {seconds:g} s ({used:.0f} s of processor time){place}"
-    return Probed(Outcome.LATE, cause)
+    return ProbeResult(ProbeOutcome.LATE, cause)
 
 
 def _train_on(device: str) -> None:
@@ -106,7 +108,7 @@ def _train_on(device: str) -> None:
         raise ArithmeticError("a training step gave a loss that is not finite")
 
 
-def main(name: str, subject: str) -> Outcome:
+def main(name: str, subject: str) -> ProbeOutcome:
     """Be a probe; the last line on standard error says why it failed."""
     faulthandler.register(signal.SIGTERM, all_threads=False, chain=True)
     try:
@@ -116,8 +118,8 @@ def main(name: str, subject: str) -> Outcome:
         kind = "" if isinstance(error, HetertrainError) else f"{type(error).__name__}: "
         sys.stderr.write(f"\n{kind}{' '.join(str(error).split())}\n")
         is_missing = isinstance(error.__cause__ or error, ModuleNotFoundError)
-        return Outcome.NOT_INSTALLED if is_missing else Outcome.FAILED
-    return Outcome.WORKS
+        return ProbeOutcome.NOT_INSTALLED if is_missing else ProbeOutcome.FAILED
+    return ProbeOutcome.WORKS
 
 
 if __name__ == "__main__":

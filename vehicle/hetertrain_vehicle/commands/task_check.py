@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from hetertrain._sandbox import stages
-from hetertrain._sandbox.dry_run import FAILURE_CHARACTERS_MAX, Stage
+from hetertrain._sandbox.dry_run import FAILURE_CHARACTERS_MAX, DryRunStage
 from hetertrain_core.base.errors import FrameError, NoDataError, TaskError
 from hetertrain_core.base.text import printable
 from hetertrain_core.protocol.frames import unpack_as
@@ -79,7 +79,7 @@ def try_on_vehicle(
         confined = sandbox if settings.needs_sandbox else None
         outcome = stages.run(confined, PROGRAM, question, seconds=seconds)
         failure = printable(outcome.failure[:FAILURE_CHARACTERS_MAX])
-        if failure and outcome.stage != Stage.EVALUATE:
+        if failure and outcome.stage != DryRunStage.EVALUATE:
             raise (NoDataError if outcome.answer == NoDataError.code else TaskError)(failure)
         try:
             peak_mib = outcome.answer if isinstance(outcome.answer, int) else None

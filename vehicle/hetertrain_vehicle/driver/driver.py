@@ -19,7 +19,7 @@ from hetertrain_core.base.reasons import Code, Coded, reasons_in, recoded
 from hetertrain_core.base.text import without_middle
 from hetertrain_core.learning.tiers import Tier
 from hetertrain_core.link.uplink.evaluation_client import Fetched
-from hetertrain_core.link.uplink.received import Cause
+from hetertrain_core.link.uplink.received import DownloadCause
 from hetertrain_core.link.uplink.uplink import Heard, Uplink
 from hetertrain_core.link.uplink.version_floor import SavedVersionFloor
 from hetertrain_core.link.upstream import Link
@@ -38,10 +38,10 @@ from hetertrain_core.protocol.messages import (
     Mode,
     Need,
     News,
-    Outcome,
     TrainCommand,
     Trained,
     Update,
+    UpdateOutcome,
     Verdict,
     WantedJob,
 )
@@ -52,12 +52,12 @@ from hetertrain_core.storage.outbox import Outbox
 from hetertrain_core.storage.writer import Writer
 from hetertrain_core.transport import mqtt
 from hetertrain_core.transport.pipes.pipe import TrainerReady
-from hetertrain_vehicle.driver.evaluation import Evaluations
+from hetertrain_vehicle.driver.evaluation import CandidateEvaluations
 from hetertrain_vehicle.driver.interface import NO_JOB, Driver, TrainerPort
 from hetertrain_vehicle.driver.participation import Participation
 from hetertrain_vehicle.driver.saved_progress import SavedProgress
 from hetertrain_vehicle.rules.job_traffic import JobTraffic
-from hetertrain_vehicle.worker.trainer_slot import Activity, Presence
+from hetertrain_vehicle.worker.trainer_slot import Activity, TrainerPresence
 from hetertrain_vehicle.worker.worker import Event, NotStored, Ready, TrainerReplaced, Worker
 
 CODE_NOTE = "code"
@@ -92,7 +92,7 @@ class VehicleDriver(Driver):
         self._progress = SavedProgress(outbox, uplink.state.job, log, recipe=worker.recipe)
         self._step_seconds = 0.0
         self._worker_wakes_at: float | None = None
-        self._evaluations = Evaluations(uplink.evaluation, worker, log)
+        self._evaluations = CandidateEvaluations(uplink.evaluation, worker, log)
         self.participation = Participation(worker, uplink, self.store, self._step, log)
         self._traffic = JobTraffic(self.store, uplink.state.job, link.bytes_up + link.bytes_down)
         self._base_for: Fetch | None = None
@@ -313,7 +313,7 @@ class VehicleDriver(Driver):
 
     def await_trainer(self) -> None:
         """There is no trainer yet: what comes before it is ready waits for it."""
-        self.slot.presence = Presence.LOADING
+        self.slot.presence = TrainerPresence.LOADING
         self.uplink.evaluation.has_trainer = True
 
     def introduce(self, trainer: TrainerReady) -> None:
@@ -405,7 +405,7 @@ class VehicleDriver(Driver):
 
     def _count_traffic(self, now: float) -> None:
         link, received = self.upstream.link, self.circumstances.received
-        releases = 0 if received is None else received.of(Cause.RELEASE)
+        releases = 0 if received is None else received.of(DownloadCause.RELEASE)
         num_bytes = link.bytes_up + link.bytes_down - releases
         self._traffic.count(num_bytes, self.participation.wall_seconds(now))
 
@@ -426,14 +426,14 @@ class VehicleDriver(Driver):
 
     @property
     def _has_trainer(self) -> bool:
-        return self.slot.presence is Presence.READY
+        return self.slot.presence is TrainerPresence.READY
 
     def _need(self) -> Need | None:
         if not self.participation.takes_turns:
             return None
         if self.rests:
             return Need.NOTHING
-        has_failed = self.slot.presence is Presence.FAILED
+        has_failed = self.slot.presence is TrainerPresence.FAILED
         return Need.REPAIR if has_failed else self.participation.plateau.need
 
     def _activity(self) -> tuple[str, str]:
@@ -452,9 +452,9 @@ class VehicleDriver(Driver):
             doing_now, waiting_for = "loading", "the job's new code"
         elif self._refusal:
             doing_now, waiting_for = NOT_ELIGIBLE, self._refusal
-        elif self.slot.presence is Presence.FAILED:
+        elif self.slot.presence is TrainerPresence.FAILED:
             doing_now, waiting_for = "train_failed", f"another trainer: {self._failure}"
-        elif self.slot.presence is Presence.LOADING:
+        elif self.slot.presence is TrainerPresence.LOADING:
             doing_now, waiting_for = "loading", "the trainer, which loads the task"
         elif self._disk_failure or self._silence:
             why = self._silence or self._disk_failure
@@ -578,7 +578,7 @@ class VehicleDriver(Driver):
         if verdict.is_refusal:
             reason, detail = verdict.reason, verdict.detail
             self._log.warning("update_refused", seq=verdict.seq, reason=reason, detail=detail)
-        returns = verdict.outcome is Outcome.REJECTED
+        returns = verdict.outcome is UpdateOutcome.REJECTED
         if returns and not self._outbox.cells <= {self.uplink.state.cell}:
             # Another cell's aggregator may have counted what this one refuses.
             self.worker.keep_nothing_refused()

@@ -15,7 +15,7 @@ from hetertrain_core.protocol.messages import TrainCommand, Trained
 from hetertrain_vehicle.worker.worker import Worker
 
 
-class Evaluations:
+class CandidateEvaluations:
     """Evaluates one candidate at a time, between two slices of training."""
 
     def __init__(self, client: EvaluationClient, worker: Worker, log: Logger) -> None:

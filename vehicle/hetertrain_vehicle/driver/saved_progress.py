@@ -32,8 +32,8 @@ from hetertrain_core.protocol.messages import Count, Digest, Integer, Name
 from hetertrain_core.protocol.model import plain_integers
 from hetertrain_core.storage.outbox import Outbox
 from hetertrain_core.storage.vector_file import SAVE_BYTES_PER_SECOND, SAVE_SECONDS, VectorFile
-from hetertrain_vehicle.worker.unsent_work import Progress
-from hetertrain_vehicle.worker.worker import DRAFT_VALUES_PER_SECOND, Draft, Worker
+from hetertrain_vehicle.worker.unsent_work import UnsentProgress
+from hetertrain_vehicle.worker.worker import DRAFT_VALUES_PER_SECOND, ProgressDraft, Worker
 
 FILE = "progress.frame"
 
@@ -74,7 +74,7 @@ class SavedProgress:
         self.is_on_disk = False
         """Only a durable update makes what is saved void: it must not be offered before."""
 
-    def load(self, layout: str, run_id: str = "") -> Progress | None:
+    def load(self, layout: str, run_id: str = "") -> UnsentProgress | None:
         """Return what an earlier life had not sent; None where there is nothing, or nothing that
         can be used for this job, its model's layout and, if that is given, its run.
         """
@@ -98,7 +98,7 @@ class SavedProgress:
         self._draft_at = inf
         self._log.info("progress_restored", steps=head.steps)
         integers = np.asarray(head.integers, np.int64)
-        return Progress(delta, integers, head.steps, head.examples, head.version)
+        return UnsentProgress(delta, integers, head.steps, head.examples, head.version)
 
     def update_stored(self, now: float) -> None:
         """An update has what was learnt."""
@@ -118,11 +118,13 @@ class SavedProgress:
         elif now >= self._save_at:
             self._save_at = now + SAVE_SECONDS  # To look costs as much as to write.
             is_large = worker.local.size >= MODEL_VALUES_MIN
-            draft = Draft(self._pause_seconds, self._rules.tolerance_min) if is_large else None
+            draft = (
+                ProgressDraft(self._pause_seconds, self._rules.tolerance_min) if is_large else None
+            )
             self.save(worker, now, room_bytes, draft)
 
     def save(
-        self, worker: Worker, now: float, room_bytes: float, draft: Draft | None = None
+        self, worker: Worker, now: float, room_bytes: float, draft: ProgressDraft | None = None
     ) -> None:
         """Write what has changed, if it takes no more than ``room_bytes`` beside what it replaces.
         Where the disk does not take it, what is there stays. Without a ``draft``, it is exact.
@@ -157,9 +159,9 @@ class SavedProgress:
     def _write(
         self,
         head: SavedVector,
-        progress: Progress,
+        progress: UnsentProgress,
         room_bytes: float,
-        draft: Draft | None,
+        draft: ProgressDraft | None,
         tensors: tuple[Tensor, ...] | None,
     ) -> None:
         enough = self._rules.enough_bytes * progress.delta.size + 2 * self._rules.enough_bytes_min

@@ -13,12 +13,12 @@ from pathlib import Path
 from hetertrain._export import GRAPH, GRAPHS, WEIGHTS
 from hetertrain._export.file_figures import CAUSES, UNMEASURED, WORSE, can_run, worsening
 from hetertrain._export.shipped import ShippedGraph
-from hetertrain._export.verdict import SHARE_MAX, Verdict, rounding_of, selects
+from hetertrain._export.verdict import SHARE_MAX, ExportVerdict, rounding_of, selects
 from hetertrain._sandbox.file_comparison import (
     NO_OUTPUTS,
     REAL_CALLS,
-    Comparer,
-    Comparison,
+    FileComparer,
+    FileComparison,
     on_calls,
 )
 from hetertrain._sandbox.scoring import Score, differing, figures, headline_of
@@ -55,7 +55,7 @@ class FileFindings:
 
 
 def inspect_files(
-    rebuilt: Rebuilt | None, folder: Path, verdict: Verdict, *, is_trained: bool
+    rebuilt: Rebuilt | None, folder: Path, verdict: ExportVerdict, *, is_trained: bool
 ) -> FileFindings:
     """Compare the files in a folder with the version that they were exported from.
 
@@ -102,11 +102,11 @@ class _Files:
         return self._plain
 
     @property
-    def comparer(self) -> Comparer:
+    def comparer(self) -> FileComparer:
         rebuilt = self.rebuilt
-        return Comparer(rebuilt.model, rebuilt.inputs, rebuilt.calls, rebuilt.score, self.plain)
+        return FileComparer(rebuilt.model, rebuilt.inputs, rebuilt.calls, rebuilt.score, self.plain)
 
-    def inspect(self, folder: Path, verdict: Verdict) -> None:
+    def inspect(self, folder: Path, verdict: ExportVerdict) -> None:
         graphs = sorted(each for each in folder.iterdir() if each.suffix.lower() in GRAPHS)
         compared = {each: self._compare(each, each.name in verdict.doubts) for each in graphs}
         # Beside a file of the whole model, others may hold parts of it or other steps.
@@ -133,13 +133,13 @@ class _Files:
                 self.found.findings.append(suspicion(UNMEASURED, text, remedy))
         if WEIGHTS in verdict.doubts and not self.found.findings:
             scored = self.rebuilt.evaluates and self.comparer.with_weights(folder / WEIGHTS)
-            self._judge(WEIGHTS, Comparison(scored=scored or None), "")
+            self._judge(WEIGHTS, FileComparison(scored=scored or None), "")
 
-    def _compare(self, path: Path, is_in_doubt: bool) -> Comparison:
+    def _compare(self, path: Path, is_in_doubt: bool) -> FileComparison:
         try:
             graph = ShippedGraph(path)
         except TaskError as error:
-            return Comparison(obstacle=str(error))
+            return FileComparison(obstacle=str(error))
         if not is_in_doubt:
             quick = on_calls(
                 graph, self.rebuilt.model, self.rebuilt.inputs, self.rebuilt.calls[-REAL_CALLS:]
@@ -148,7 +148,7 @@ class _Files:
                 return quick
         if self.rebuilt.hooks and self._has_hooks(graph):
             self.found.exported_hooks += self.rebuilt.hooks.values()
-            return Comparison()
+            return FileComparison()
         return self.comparer.compare(graph)
 
     def _has_hooks(self, graph: ShippedGraph) -> bool:
@@ -159,7 +159,7 @@ class _Files:
         )
 
     def _judge(
-        self, name: str, comparison: Comparison, rounding: str, *, is_ranked: bool = False
+        self, name: str, comparison: FileComparison, rounding: str, *, is_ranked: bool = False
     ) -> None:
         share, scored, task = comparison.deviation.share, comparison.scored, self.rebuilt.task
         evidence, loss = [str(comparison.deviation)] * (not isnan(share)), nan

@@ -48,7 +48,7 @@ class _Enough(BaseException):
     """Ends a call of the task, which may catch each ``Exception``."""
 
 
-class Rows:
+class ModelRows:
     """The rows that a model is called with, by the name of the module that gets them."""
 
     def __init__(self, *, needs_gradients: bool = False) -> None:
@@ -99,12 +99,12 @@ class Rows:
             self.values[name].append(_thinned(values, KEPT_VALUES).copy())
 
 
-def common_module(*recordings: Rows) -> str | None:
+def common_module(*recordings: ModelRows) -> str | None:
     """Name the outermost module that has rows in all recordings, or return None."""
     return next((n for n in recordings[0].digests if all(n in r.digests for r in recordings)), None)
 
 
-def are_same(first: Rows, second: Rows) -> bool:
+def are_same(first: ModelRows, second: ModelRows) -> bool:
     """Tell whether two recordings have the same rows in any order, or cannot be compared."""
     name = common_module(first, second)
     return name is None or set(first.digests[name]) == set(second.digests[name])
@@ -114,8 +114,8 @@ def are_same(first: Rows, second: Rows) -> bool:
 class Split:
     """The rows of one trainer."""
 
-    training: Rows
-    held_out: Rows
+    training: ModelRows
+    held_out: ModelRows
     examples: int
     """The number of training examples, as the task counts them."""
     is_repeatable: bool
@@ -125,7 +125,7 @@ class Split:
 def read_split(trainer: Trainer) -> Split:
     """Read the data of a trainer that is needed for nothing else. The task may raise anything."""
     examples = trainer.examples or trainer.ready().examples
-    task, model, source, training = trainer.task, trainer.model.eval(), trainer.source, Rows()
+    task, model, source, training = trainer.task, trainer.model.eval(), trainer.source, ModelRows()
     give_up_at, device = monotonic() + PASS_SECONDS_MAX, device_of(model)
     rows_max = ROWS_MAX if isinstance(source, Sized) else min(examples, ROWS_MAX)
     for batch in source:
@@ -137,9 +137,11 @@ def read_split(trainer: Trainer) -> Split:
     return Split(training, held_out, examples, are_same(held_out, read_held_out(trainer)))
 
 
-def read_held_out(trainer: Trainer, is_enough: Callable[[Rows], bool] = lambda _: False) -> Rows:
+def read_held_out(
+    trainer: Trainer, is_enough: Callable[[ModelRows], bool] = lambda _: False
+) -> ModelRows:
     """Return the rows that the task evaluates, up to the batch after which they are enough."""
-    rows, model = Rows(), trainer.model
+    rows, model = ModelRows(), trainer.model
     with rows.recorded(model, lambda: is_enough(rows)), called_from_processor(model):
         evaluate(trainer.task, model, trainer.node)
     return rows

@@ -22,7 +22,7 @@ from hetertrain_core.base.acceptance import Finding
 from hetertrain_vehicle.dry_run.entropy import EntropyWatch
 from hetertrain_vehicle.dry_run.rows import (
     MOVED_MIN,
-    Rows,
+    ModelRows,
     Split,
     are_same,
     common_module,
@@ -48,9 +48,9 @@ class SplitCheck:
     def __init__(self, reference: str) -> None:
         self.entropy = EntropyWatch()
         """Apply it to the task's import and to its starts."""
-        self.trained = Rows(needs_gradients=True)
+        self.trained = ModelRows(needs_gradients=True)
         """Record the rehearsal's steps in it."""
-        self._evaluated = Rows()
+        self._evaluated = ModelRows()
         self._reference, self._modules_before = reference, set(sys.modules)
 
     @contextmanager
@@ -108,7 +108,7 @@ class SplitCheck:
         trained, evaluated = set(self.trained.digests[name]), self._evaluated.digests[name]
         return _are_distinct(evaluated) and 1 < len(trained.intersection(evaluated)) < len(trained)
 
-    def _is_as_before(self, rows: Rows) -> bool:
+    def _is_as_before(self, rows: ModelRows) -> bool:
         name = common_module(rows, self._evaluated)
         if name is None or len(rows) < min(SAME_ROWS, len(self._evaluated)):
             return False

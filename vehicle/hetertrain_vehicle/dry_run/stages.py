@@ -23,10 +23,10 @@ import torch
 
 from hetertrain._data import skipped
 from hetertrain._export.check import InputsError
-from hetertrain._export.verdict import Verdict
-from hetertrain._export.verification import Verification
+from hetertrain._export.verdict import ExportVerdict
+from hetertrain._export.verification import ExportVerification
 from hetertrain._sandbox.built_model import ORIGIN_KEY, Built, origin_mark, write_shared
-from hetertrain._sandbox.dry_run import Stage
+from hetertrain._sandbox.dry_run import DryRunStage
 from hetertrain._sandbox.stages import InconclusiveError, Stages, serve
 from hetertrain._sandbox.task_process import INITIAL_MODEL, export, judge_export, personal_warning
 from hetertrain._task import (
@@ -69,19 +69,23 @@ EPOCH_SHARE, EPOCH_SECONDS_MIN = 0.15, 0.3
 CLOUD_TORCH = "2.13"
 """The oldest that the cloud exports with."""
 REMEDIES = {
-    Stage.BUILD: "Correct that line; the cloud builds the model without data, with node=None",
-    Stage.TRAIN: "Correct that line, or give it data as a vehicle has it",
-    Stage.VERSION: (
+    DryRunStage.BUILD: "Correct that line; the cloud builds the model without data, with node=None",
+    DryRunStage.TRAIN: "Correct that line, or give it data as a vehicle has it",
+    DryRunStage.VERSION: (
         "A version replaces the model's values and the optimiser between two steps: keep no "
         "optimiser or graph of an earlier step"
     ),
-    Stage.RESTART: (
+    DryRunStage.RESTART: (
         "At each ignition, a new task object goes on from the newest version: it must not need "
         "what an earlier one computed, or fail on the files that it left"
     ),
-    Stage.EVALUATE: "Correct that line: evaluate gets the model in eval mode, and returns numbers",
-    Stage.EXAMINE: "A private job calls local_step with plain SGD in place of the task's optimiser",
-    Stage.EXPORT: "Correct that line; the cloud exports without data, in a sandbox",
+    DryRunStage.EVALUATE: (
+        "Correct that line: evaluate gets the model in eval mode, and returns numbers"
+    ),
+    DryRunStage.EXAMINE: (
+        "A private job calls local_step with plain SGD in place of the task's optimiser"
+    ),
+    DryRunStage.EXPORT: "Correct that line; the cloud exports without data, in a sandbox",
 }
 
 
@@ -107,7 +111,7 @@ class _DryRunStages:
         """The optimiser's learning rates, by stage and step."""
         self._real = RealCalls()
         self._spill, self._is_large = Spill(self._scratch), False
-        self._begin(Stage.BUILD)
+        self._begin(DryRunStage.BUILD)
         sys.path[:0] = self._asked["path"]
         self._scratch.mkdir(parents=True, exist_ok=True)
         self._split = dry_run.SplitCheck(self._asked["task"])
@@ -119,7 +123,7 @@ class _DryRunStages:
         self._must_repack = bool(cloud.shaping and self._asked["repacks"])
         if (file := self._asked["warm_start"]) is not None and not self._must_repack:
             has_own = self._class.convert_weights is not Task.convert_weights
-            self._begin(Stage.CONVERT, self._class.convert_weights if has_own else None)
+            self._begin(DryRunStage.CONVERT, self._class.convert_weights if has_own else None)
             self._conversion, self._trained = cloud.convert(Path(file))
         vector, integers = cloud.layout.flatten(read_tensors(cloud.model))
         self._is_large = vector.nbytes >= SPILL_BYTES_MIN
@@ -150,7 +154,7 @@ class _DryRunStages:
                     self._stages.method = method
                 raise
         if (origin := self._asked["private_origin"]) is not None:
-            self._begin(Stage.EXAMINE, self._class.local_step)
+            self._begin(DryRunStage.EXAMINE, self._class.local_step)
             found = examine(self._new_task(), node)
             metadata[SUITABILITY_KEY] = replace(found, origin=origin).to_json()
         if self._asked["origin"]:
@@ -174,17 +178,17 @@ class _DryRunStages:
         possible. A faulty export is left for the full rehearsal to report.
         """
         if (node := self._node()) is not None:
-            self._begin(Stage.TRAIN)
+            self._begin(DryRunStage.TRAIN)
             trainer = self._start(node, TrainerState(self._scratch / "trainer"))
             self._train(trainer, 0, self._initial)
-            self._begin(Stage.EVALUATE, self._class.evaluate)
+            self._begin(DryRunStage.EVALUATE, self._class.evaluate)
             self._evaluate(trainer)
         with suppress(Exception):
             self._cloud.task.inputs()
             if self._asked["exports"] and self._class.export is not Task.export:
                 export(self._stages, self._cloud.task, self._cloud.model.eval())
 
-    def _begin(self, stage: Stage, method: object = None) -> None:
+    def _begin(self, stage: DryRunStage, method: object = None) -> None:
         self._stages.begin(stage, method, REMEDIES.get(stage, ""))
 
     def _drop_built_model(self) -> None:
@@ -239,12 +243,12 @@ class _DryRunStages:
     def _live(self, node: Node) -> Trainer:
         """Be a vehicle for two trips; return its trainer, which holds the second version."""
         state = TrainerState(self._scratch / "trainer")
-        self._begin(Stage.TRAIN)
+        self._begin(DryRunStage.TRAIN)
         trainer = self._start(node, state)
         version = self._train(trainer, 0, self._initial)
-        self._begin(Stage.VERSION)
+        self._begin(DryRunStage.VERSION)
         self._train(trainer, 1, version)
-        self._begin(Stage.RESTART)
+        self._begin(DryRunStage.RESTART)
         state.save_personal(trainer.personal, is_last=True)
         state.save_position(trainer.position, "", is_last=True)
         state.save_progress(trainer.progress, is_last=True)
@@ -254,7 +258,7 @@ class _DryRunStages:
         trainer = self._start(node, TrainerState(self._scratch / "trainer"))
         self._evaluated = self._train(trainer, 1, version)
         self._check_state(trainer)
-        self._begin(Stage.EVALUATE, self._class.evaluate)
+        self._begin(DryRunStage.EVALUATE, self._class.evaluate)
         self._load_evaluated(trainer)
         self._evaluate(trainer)
         self._values = dry_run.TaskValues(trainer.task)
@@ -356,7 +360,7 @@ class _DryRunStages:
 
     def _inspect(self, trainer: Trainer | None, *, is_private: bool) -> None:
         """Find training that goes nowhere, as far as the data allows."""
-        self._begin(Stage.INSPECT)
+        self._begin(DryRunStage.INSPECT)
         if trainer is None:
             if not is_private:
                 found = dry_run.inspect_optimizer(self._cloud.task, self._cloud.model)
@@ -389,11 +393,11 @@ class _DryRunStages:
     def _add(self, findings: Iterable[Finding], method: object) -> None:
         self._findings += [placed(each, method, self._stages.code) for each in findings]
 
-    def _export(self, file: Path) -> tuple[Path, Verdict]:
+    def _export(self, file: Path) -> tuple[Path, ExportVerdict]:
         """Export a version as the cloud does; return the folder, and the cloud's verdict on it."""
-        self._begin(Stage.EXPORT, self._class.model)
+        self._begin(DryRunStage.EXPORT, self._class.model)
         task = self._new_task()
-        model, verification = load_model(task, file, {}), Verification(self._real.calls)
+        model, verification = load_model(task, file, {}), ExportVerification(self._real.calls)
         self._free(None)
         try:
             with verification.applied():
@@ -429,9 +433,11 @@ class _DryRunStages:
             return f"{text}; but torch is {torch.__version__} here, and newer in the cloud"
         return ""
 
-    def _compare(self, trainer: Trainer | None, exported: tuple[Path, Verdict] | None) -> None:
+    def _compare(
+        self, trainer: Trainer | None, exported: tuple[Path, ExportVerdict] | None
+    ) -> None:
         """Compare the vehicle's model with a release's, and that with the files of its export."""
-        self._begin(Stage.COMPARE)
+        self._begin(DryRunStage.COMPARE)
         rebuilt, of_model = None, list[Located]()
         if trainer is not None:
             try:

@@ -25,7 +25,7 @@ from hetertrain_core.base.acceptance import Finding, suspicion
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.base.text import first_of
 from hetertrain_core.learning.layout import Integers, Vector
-from hetertrain_vehicle.dry_run.watch import Watch, Watched
+from hetertrain_vehicle.dry_run.watch import StepWatch, Watched
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 STEPS_MIN, STEPS_MAX, SECONDS_MAX = 2, 128, 30.0
@@ -49,7 +49,7 @@ _OPEN = None
 def inspect_steps(trainer: Trainer, *, is_private: bool = False) -> list[Finding]:
     """Return the findings about what further steps do; the model gets its values back."""
 
-    def step(watch: Watch) -> float:
+    def step(watch: StepWatch) -> float:
         trainer.version += watch.has_updated  # A warm-up or a rotation may count versions.
         return trainer.step()
 
@@ -88,7 +88,7 @@ def inspect_optimizer(task: Task, model: nn.Module) -> list[Finding]:
     if type(task).local_step is not Task.local_step:
         return _own_scales([type(optimizer)])
 
-    def step(_: Watch) -> float:
+    def step(_: StepWatch) -> float:
         model.zero_grad()
         torch.autograd.backward([each.sum() for each in model.parameters() if each.requires_grad])
         optimizer.step()
@@ -109,12 +109,12 @@ def restored(trainer: Trainer) -> Iterator[tuple[Vector, Integers]]:
 
 
 def _inspect(
-    model: nn.Module, step: Callable[[Watch], float], steps_max: int, *, is_private: bool
+    model: nn.Module, step: Callable[[StepWatch], float], steps_max: int, *, is_private: bool
 ) -> list[Finding]:
     found, give_up_at = list[Finding](), monotonic() + SECONDS_MAX
     # A failure in these further steps must not refuse a task; the steps before it still count.
     with suppress(Exception, SystemExit), ExitStack() as hooks:
-        watch = Watch(model, hooks)
+        watch = StepWatch(model, hooks)
         for number in range(1, steps_max + 1):
             watch.end_step(step(watch))
             suspicions = list(_judge(watch, is_private=is_private))
@@ -139,7 +139,7 @@ def _own_scales(kinds: Collection[type]) -> list[Finding]:
     ]
 
 
-def _judge(watch: Watch, *, is_private: bool) -> Iterator[Finding | None]:
+def _judge(watch: StepWatch, *, is_private: bool) -> Iterator[Finding | None]:
     """Yield what looks wrong so far, but not its consequences.
 
     A task may hold a part of its model still on purpose, or begin with a rate of 0. So an error
@@ -180,7 +180,7 @@ def _judge(watch: Watch, *, is_private: bool) -> Iterator[Finding | None]:
         yield _OPEN if any(each.is_warming for each in tensors) else found
 
 
-def _unreached(watch: Watch, tensors: list[Watched]) -> Iterator[Finding]:
+def _unreached(watch: StepWatch, tensors: list[Watched]) -> Iterator[Finding]:
     unreached = [e for e in tensors if not (e.is_reached or e.is_fed or e.is_changed)]
     text = f"{_listed(unreached)} got no gradient in {watch.steps} steps"
     if unreached and any(each.is_reached for each in tensors):
@@ -196,7 +196,7 @@ def _unreached(watch: Watch, tensors: list[Watched]) -> Iterator[Finding]:
         yield Finding(UNUSED, text, remedy).proven_if(watch.optimizers and watch.has_loss)
 
 
-def _stalls(watch: Watch, graded: list[Watched]) -> Iterator[Finding | None]:
+def _stalls(watch: StepWatch, graded: list[Watched]) -> Iterator[Finding | None]:
     """Yield why tensors with a gradient do not change."""
     steps, unheld = watch.steps, [each for each in graded if not each.rates]
     rounded = [each for each in graded if each.is_rounded]

@@ -17,7 +17,7 @@ import torch
 
 from hetertrain._data.logs import cache_files
 from hetertrain._data.skipped import Skipped, findings, listening
-from hetertrain._sandbox.dry_run import Stage
+from hetertrain._sandbox.dry_run import DryRunStage
 from hetertrain._sandbox.stages import Stages, serve
 from hetertrain._task import Node, find_task, job_layout_of, make_task
 from hetertrain._task.evaluating import not_finite
@@ -79,7 +79,7 @@ def _limit(nice: int, memory_mib: int | None, threads: int) -> None:
 
 def _serve(stages: Stages) -> None:
     asked, scratch = stages.asked, Path(stages.asked["scratch"])
-    stages.begin(Stage.TRAIN)
+    stages.begin(DryRunStage.TRAIN)
     _limit(*asked["limits"])
     sys.path += [each for each in asked["path"] if each not in sys.path]
     node = node_from(asked["node"])
@@ -107,7 +107,7 @@ def _serve(stages: Stages) -> None:
         if asked["is_brief"] and (errors := [e for e in findings([*read.values()]) if e.is_error]):
             raise TaskError(str(errors[0]))
         _answer_peak(stages)
-        stages.begin(Stage.EVALUATE)
+        stages.begin(DryRunStage.EVALUATE)
         if asked["is_brief"]:
             signal.setitimer(signal.ITIMER_REAL, EVALUATION_SECONDS)
             stages.asked = {**asked, "seconds": EVALUATION_SECONDS}

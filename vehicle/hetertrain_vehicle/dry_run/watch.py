@@ -89,7 +89,7 @@ class Watched:
         return self.parameter._version, self.parameter.detach().sum(dtype=dtype).item()
 
 
-class Watch:
+class StepWatch:
     """Collects the facts about a model's steps, until ``hooks`` is closed."""
 
     def __init__(self, model: nn.Module, hooks: ExitStack) -> None:

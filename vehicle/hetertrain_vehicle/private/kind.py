@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from hetertrain_core.base.logging import Logger
 from hetertrain_core.protocol.private import PRIVATE_NEED
-from hetertrain_vehicle.releases.assignment import Choice
+from hetertrain_vehicle.releases.assignment import JobChoice
 from hetertrain_vehicle.settings import VehicleSettings
 
 MARK = "private"
 """A file in the folder of a job that the settings name, once that is known to be private."""
 
 
-def works_privately(settings: VehicleSettings, choice: Choice | None) -> bool:
+def works_privately(settings: VehicleSettings, choice: JobChoice | None) -> bool:
     """Decide by the owner's pin, else by the assignment, else by the aggregator's last word."""
     if settings.plain_refusal:
         return True

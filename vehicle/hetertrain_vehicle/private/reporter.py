@@ -19,7 +19,7 @@ from enum import StrEnum
 
 from hetertrain_core.base.errors import PrivacyError
 from hetertrain_core.privacy.learning import step_bound
-from hetertrain_core.privacy.plan import Plan, Scope, read_plan
+from hetertrain_core.privacy.plan import PrivacyPlan, Scope, read_plan
 from hetertrain_core.privacy.reports import Envelope
 from hetertrain_core.privacy.spread import due_batch
 from hetertrain_core.protocol.model import Model
@@ -28,7 +28,7 @@ from hetertrain_core.protocol.private import STEPS_MAX, Call
 MISMATCH = "its task has another model than the job's plan"
 
 
-class Stage(StrEnum):
+class ReporterStage(StrEnum):
     """What the vehicle does."""
 
     WAITING = "waiting"
@@ -53,10 +53,10 @@ class LastTurn:
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
+class BudgetCheck:
     """Ask the budget for its refusal and its pending report, after settling report ``settles``."""
 
-    plan: Plan
+    plan: PrivacyPlan
     settles: int | None = None
 
 
@@ -86,10 +86,10 @@ class Reporter:
 
     job: str
     last: LastTurn = field(default_factory=LastTurn)
-    stage: Stage = Stage.WAITING
+    stage: ReporterStage = ReporterStage.WAITING
     call: Call | None = None
     """The newest of the present cell."""
-    plan: Plan | None = None
+    plan: PrivacyPlan | None = None
     """The one that ``stage`` is about."""
     layout: tuple[str, int] | None = None
     """Digest and size of the task's own model; None: no trainer has loaded it yet."""
@@ -117,26 +117,31 @@ class Reporter:
     @property
     def needs_trainer(self) -> bool:
         """Whether there may be another turn."""
-        is_checked = self.stage not in (Stage.WAITING, Stage.CHECKING)
+        is_checked = self.stage not in (ReporterStage.WAITING, ReporterStage.CHECKING)
         return is_checked and not self.refusal and not self.is_over
 
     @property
     def is_busy(self) -> bool:
         """Whether a report is being made or delivered."""
-        return self.stage in (Stage.FETCHING, Stage.TRAINING, Stage.MASKING, Stage.SENDING)
+        return self.stage in (
+            ReporterStage.FETCHING,
+            ReporterStage.TRAINING,
+            ReporterStage.MASKING,
+            ReporterStage.SENDING,
+        )
 
     @property
     def next_batch(self) -> int | None:
         """The first batch that the vehicle could report for; None: it cannot now."""
         call, plan = self.call, self.plan
-        if self.stage is not Stage.IDLE or self.layout is None or not self.needs_trainer:
+        if self.stage is not ReporterStage.IDLE or self.layout is None or not self.needs_trainer:
             return None
         if call is None or plan is None or call.plan != self._taken:
             return None
         is_known = (self.last.plan, self.last.run_id) == (plan.digest, call.run_id)
         return self.last.next_batch if is_known else 0
 
-    def scope(self, plan: Plan) -> Scope:
+    def scope(self, plan: PrivacyPlan) -> Scope:
         """Return what the vehicle would report on; before it knows its layout, with the plan's."""
         digest = plan.terms.scope.digest if self.layout is None else self.layout[0]
         return Scope(purpose="training", subject=self.job, digest=digest)
@@ -153,28 +158,36 @@ class Reporter:
 
     def advance(
         self, model: Model | None, *, may_train: bool, has_trainer: bool
-    ) -> Check | Train | None:
+    ) -> BudgetCheck | Train | None:
         """Return what to do now. ``model``: the version that is held."""
         is_unwanted = not may_train or self.is_over or self._offered != self._taken
-        if self.stage in (Stage.FETCHING, Stage.TRAINING) and is_unwanted:
+        if self.stage in (ReporterStage.FETCHING, ReporterStage.TRAINING) and is_unwanted:
             # The aggregator may miss a short pause, and then never takes the place back.
-            self.stage, self._is_invited = Stage.IDLE, bool(self.call and self.call.places)
-        if self.stage is Stage.SENDING and self._settles is not None:
+            self.stage, self._is_invited = ReporterStage.IDLE, bool(self.call and self.call.places)
+        if self.stage is ReporterStage.SENDING and self._settles is not None:
             assert self.plan is not None, "a report has one"
-            self.stage, number, self._settles = Stage.CHECKING, self._settles, None
-            return Check(self.plan, number)
-        if self.stage in (Stage.WAITING, Stage.IDLE) and self._offered != self._taken:
+            self.stage, number, self._settles = ReporterStage.CHECKING, self._settles, None
+            return BudgetCheck(self.plan, number)
+        if (
+            self.stage in (ReporterStage.WAITING, ReporterStage.IDLE)
+            and self._offered != self._taken
+        ):
             return self._take_plan()
         if self._is_invited and self.call is not None and may_train:
             first = self.next_batch
             if first is not None and first <= self.call.batch:
-                self.stage, self._is_invited = Stage.FETCHING, False
-        if self.stage is Stage.FETCHING and has_trainer and model is not None:
+                self.stage, self._is_invited = ReporterStage.FETCHING, False
+        if self.stage is ReporterStage.FETCHING and has_trainer and model is not None:
             return self._train(model)
         return None
 
-    def _take_plan(self) -> Check | None:
-        self._taken, self.stage, self.plan, self._refusal = self._offered, Stage.WAITING, None, ""
+    def _take_plan(self) -> BudgetCheck | None:
+        self._taken, self.stage, self.plan, self._refusal = (
+            self._offered,
+            ReporterStage.WAITING,
+            None,
+            "",
+        )
         if not self._taken:
             return None
         try:
@@ -182,8 +195,8 @@ class Reporter:
         except PrivacyError as error:
             self._refusal = f"the job's plan is refused: {error.problem}"
             return None
-        self.stage = Stage.CHECKING
-        return Check(self.plan)
+        self.stage = ReporterStage.CHECKING
+        return BudgetCheck(self.plan)
 
     def _train(self, model: Model) -> Train | None:
         call, plan = self.call, self.plan
@@ -194,23 +207,28 @@ class Reporter:
             return None
         gap = 1 if plan.terms.correlation is None else plan.terms.correlation.gap
         self._turn = LastTurn(plan.digest, call.run_id, model.version, call.batch + gap)
-        self.stage = Stage.TRAINING
+        self.stage = ReporterStage.TRAINING
         return Train(model, call, plan.terms.clip)
 
     def trained(self) -> bool:
         """The trainer is done, or has failed; return whether to mask and charge its delta."""
-        if self.stage is not Stage.TRAINING:
+        if self.stage is not ReporterStage.TRAINING:
             return False
-        self.stage = Stage.MASKING
+        self.stage = ReporterStage.MASKING
         return True
 
     def answered(self, refusal: str, report: Envelope | None) -> None:
-        """Take the budget's answer to a ``Check`` or a charge, with the report that is to go."""
-        if self.stage is Stage.MASKING and report is not None:
+        """Take the budget's answer to a ``BudgetCheck`` or a charge, with the report that is to
+        go.
+        """
+        if self.stage is ReporterStage.MASKING and report is not None:
             assert self.plan is not None, "a report has one"
             due = due_batch(self.plan.terms, report.node, report.number)
             self.last = replace(self._turn, next_batch=max(self._turn.next_batch, due))
-        self._refusal, self.stage = refusal, Stage.IDLE if report is None else Stage.SENDING
+        self._refusal, self.stage = (
+            refusal,
+            ReporterStage.IDLE if report is None else ReporterStage.SENDING,
+        )
 
     def settled(self, number: int) -> None:
         """A report has its verdict. A refused one stays charged, and is not made again."""
@@ -218,5 +236,5 @@ class Reporter:
 
     def check_again(self) -> None:
         """Retry the budget after a disk failure."""
-        if self.stage is Stage.IDLE:
+        if self.stage is ReporterStage.IDLE:
             self._taken = b""

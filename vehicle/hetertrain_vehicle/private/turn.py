@@ -17,7 +17,7 @@ from hetertrain_core.protocol.model import plain_integers
 from hetertrain_core.protocol.private import TURN_SECONDS_MAX, PrivateCommand, turn_seconds
 from hetertrain_vehicle.driver.interface import TrainerPort
 from hetertrain_vehicle.private.reporter import Train
-from hetertrain_vehicle.worker.trainer_slot import Activity, Presence, TrainerSlot
+from hetertrain_vehicle.worker.trainer_slot import Activity, TrainerPresence, TrainerSlot
 
 MASKING_SECONDS, MASKING_SHARE = 1.0, 0.25
 """The end of a fixed turn is for masking and charging: the time to clip depends on the values."""
@@ -34,7 +34,7 @@ class _Turn:
     delta: Vector | None = None
 
 
-class Turns:
+class PrivateTurns:
     """One turn at a time. A turn outlasts its trainer, and a trainer may outlast its turn."""
 
     def __init__(
@@ -52,7 +52,7 @@ class Turns:
         """Of all turns that have ended or were cancelled."""
         self._turn: _Turn | None = None
         self._memory: Memory = array(0)
-        self.slot = TrainerSlot(Presence.LOADING)
+        self.slot = TrainerSlot(TrainerPresence.LOADING)
         self._cannot_train = False
 
     @property
@@ -110,14 +110,14 @@ class Turns:
         """There is none. After one that never loaded, and unless that ``is_transient``, turns do
         not wait for the next.
         """
-        self._cannot_train = not (self.slot.presence is Presence.READY or is_transient)
+        self._cannot_train = not (self.slot.presence is TrainerPresence.READY or is_transient)
         self.slot.on_failure()
         if self._turn is not None and self._turn.is_ordered and self._turn.delta is None:
             self._turn.delta = np.zeros(self._memory.size, np.float32)
 
     def trainer_released(self) -> None:
         """There is none, since none was needed."""
-        self.slot.presence = Presence.LOADING
+        self.slot.presence = TrainerPresence.LOADING
 
     def trained(self, *, is_interrupted: bool) -> None:
         """The trainer is free again; its delta may be that of an earlier turn."""

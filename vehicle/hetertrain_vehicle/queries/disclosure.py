@@ -11,7 +11,7 @@ from hetertrain_core.base.text import printable
 from hetertrain_core.privacy.statistics import RECORDINGS, has_wildcards, recording_job
 from hetertrain_vehicle.queries.consent import why_withheld
 from hetertrain_vehicle.queries.patterns import expand
-from hetertrain_vehicle.queries.reading import Numbers, read_files, read_recordings, refusal
+from hetertrain_vehicle.queries.reading import FileNumbers, read_files, read_recordings, refusal
 from hetertrain_vehicle.recording.trip_file import read_recording
 from hetertrain_vehicle.settings import VehicleSettings
 
@@ -64,7 +64,7 @@ def _recordings(settings: VehicleSettings, job: str) -> dict[str, Any]:
     return found | {"withheld": list(withheld)}
 
 
-def _answer(name: str, numbers: Numbers, refused: str = "") -> dict[str, Any]:
+def _answer(name: str, numbers: FileNumbers, refused: str = "") -> dict[str, Any]:
     columns = [
         {"name": column, "rows": len(values)}
         | ({"mean": float(np.mean(values)), "std": float(np.std(values))} if values else {})

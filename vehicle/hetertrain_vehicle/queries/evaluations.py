@@ -33,7 +33,7 @@ HELD_MAX, HELD_SECONDS = 8, 1.1 * EVALUATION_REPEAT_SECONDS
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class ReadyEvaluation:
     """An evaluation that can begin."""
 
     question: Question
@@ -50,7 +50,7 @@ class _Held:
     """To fetch; empty until the vehicle may train, since a restart discards them."""
 
 
-class Evaluations:
+class QueryEvaluations:
     """The agent's thread owns it."""
 
     def __init__(self, settings: VehicleSettings, downloads: Downloads) -> None:
@@ -117,7 +117,7 @@ class Evaluations:
                 return question
         return None
 
-    def prepare(self, question: Question) -> Run | None:
+    def prepare(self, question: Question) -> ReadyEvaluation | None:
         """Make a question ``ready`` to run; None: a file was damaged or lost, and is fetched again.
 
         Raises:
@@ -154,7 +154,7 @@ class Evaluations:
         )
         text = json.dumps(asdict(order), default=os.path.abspath)
         command = python_command(sandbox, measuring.__name__, text)
-        return Run(question, tuple(command), evaluation.seconds)
+        return ReadyEvaluation(question, tuple(command), evaluation.seconds)
 
     def _tidy(self) -> None:
         """Delete what a run has left that was killed."""

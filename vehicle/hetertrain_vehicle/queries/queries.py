@@ -1,8 +1,8 @@
 """The agent's part in fleet statistics: verifies questions, has them answered one at a time beside
 training, and signs the replies. It loads neither the table reader nor the privacy mechanism.
 
-An evaluation is first put to the budget. If it would be answered, it waits in ``Evaluations``, and
-comes back as a ``Run``.
+An evaluation is first put to the budget. If it would be answered, it waits in ``QueryEvaluations``,
+and comes back as a ``ReadyEvaluation``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,12 @@ from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.exchanges.queries import Question, Reply, ReplyTaken
 from hetertrain_core.protocol.frames import carries, pack, unpack, unpack_as
 from hetertrain_core.protocol.link_events import Outgoing
-from hetertrain_vehicle.queries.evaluations import ENDED_FOLDER, FOLDER, Evaluations, Run
+from hetertrain_vehicle.queries.evaluations import (
+    ENDED_FOLDER,
+    FOLDER,
+    QueryEvaluations,
+    ReadyEvaluation,
+)
 from hetertrain_vehicle.settings import BUDGET_SETTINGS, VehicleSettings
 
 if TYPE_CHECKING:
@@ -42,7 +47,7 @@ _NEEDED = {
 }
 TEMPORARY_FOLDER = "statistics"
 """For the reader's libraries: one that is killed must leave no copy of a log behind."""
-Work = Question | ReplyTaken | Run
+Work = Question | ReplyTaken | ReadyEvaluation
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +85,7 @@ class AnsweringProcess:
     def _run(self, work: Work) -> None:
         answered, directory = self._answer(work), self._settings.directory
         # The deletion follows the reply, whose time must not depend on the files that are left.
-        left = directory / (FOLDER if isinstance(work, Run) else TEMPORARY_FOLDER)
+        left = directory / (FOLDER if isinstance(work, ReadyEvaluation) else TEMPORARY_FOLDER)
         doomed = [ended := directory / ENDED_FOLDER]
         try:
             if left.exists():
@@ -99,7 +104,7 @@ class AnsweringProcess:
         given = json.dumps(settings.model_dump(mode="json", include=_NEEDED)).encode()
         command = [sys.executable, "-P", "-m", f"{__package__}.answering"]
         seconds = settings.statistics_seconds
-        if isinstance(work, Run):
+        if isinstance(work, ReadyEvaluation):
             command, seconds, work = [*command, *work.command], work.seconds, work.question
         try:
             with self._lock:
@@ -130,7 +135,7 @@ class Queries:
         start: Callable[[Work], None],
         keys: tuple[Sign | None, Check | None],
         log: Logger,
-        evaluations: Evaluations | None = None,
+        evaluations: QueryEvaluations | None = None,
     ) -> None:
         """Without ``evaluations``, the vehicle refuses those."""
         self._evaluations, self._now, self._run_since = evaluations, 0.0, 0.0
@@ -175,7 +180,7 @@ class Queries:
     @property
     def is_evaluating(self) -> bool:
         """Whether a task's code is running, or about to."""
-        return bool(self._queue) and isinstance(self._queue[0], Run)
+        return bool(self._queue) and isinstance(self._queue[0], ReadyEvaluation)
 
     def poll(self, now: float, *, may_evaluate: bool) -> tuple[Outgoing, ...]:
         """Begin an evaluation that is ready, if the vehicle may train and send; return what to
@@ -219,10 +224,10 @@ class Queries:
             self._log.error("query_failed", error=str(error))
             return ()
 
-    def _keeps(self, work: Work, answered: Answered, evaluations: Evaluations) -> bool:
+    def _keeps(self, work: Work, answered: Answered, evaluations: QueryEvaluations) -> bool:
         """Tell whether the work was an evaluation that has yet to be answered, and so waits."""
         is_silent = not answered.output and not answered.failure
-        if isinstance(work, Run):
+        if isinstance(work, ReadyEvaluation):
             ran_seconds = work.seconds if answered.output else self._now - self._run_since
             self.evaluated_seconds += min(ran_seconds, work.seconds)
             if not is_silent:

@@ -53,7 +53,7 @@ RECORDED = "*.csv.gz"
 
 
 @dataclass(slots=True)
-class Numbers:
+class FileNumbers:
     """What one or more files hold."""
 
     columns: dict[str, array[float]] = field(default_factory=dict)
@@ -68,7 +68,7 @@ class Numbers:
     left_out: dict[str, str] = field(default_factory=dict)
     """Why each of the other files was not read."""
 
-    def add(self, path: Path, more: Numbers) -> None:
+    def add(self, path: Path, more: FileNumbers) -> None:
         """Append a file's numbers. Its columns may be spelt in another case."""
         earlier = Columns(path, list(self.columns))
         for spelling, values in more.columns.items():
@@ -139,8 +139,8 @@ def read_files(
     *,
     dbc: Sequence[Path] = (),
     deadline: float = math.inf,
-    read: Callable[[Path, Sequence[str] | None], Numbers] | None = None,
-) -> Numbers:
+    read: Callable[[Path, Sequence[str] | None], FileNumbers] | None = None,
+) -> FileNumbers:
     """Return the numbers in these columns (None: in all) of the listed files that match a pattern.
 
     The newest files are read first, as far as they fit ``FILE_BYTES_MAX``. A damaged file is left
@@ -148,7 +148,7 @@ def read_files(
     ``deadline`` of the monotonic clock. ``read`` replaces the reader of tables and logs.
     """
     read = read or partial(_read_file, dbc=dbc)
-    numbers, files = Numbers({name: array("d") for name in names or ()}), {}
+    numbers, files = FileNumbers({name: array("d") for name in names or ()}), {}
     for name in expand(directory, pattern):
         try:
             if is_listed(name, patterns):
@@ -178,14 +178,14 @@ def read_files(
 
 def read_recordings(
     directory: Path, job: str, names: Sequence[str], deadline: float = math.inf
-) -> Numbers:
+) -> FileNumbers:
     """Return the numbers of exactly these signals in a job's recordings, as ``read_files`` does."""
     return read_files(
         directory / job, RECORDED, [RECORDED], names, deadline=deadline, read=_read_log
     )
 
 
-def _read_file(path: Path, names: Sequence[str] | None, dbc: Sequence[Path]) -> Numbers:
+def _read_file(path: Path, names: Sequence[str] | None, dbc: Sequence[Path]) -> FileNumbers:
     """Read a file as a table, and as a log if that gives none of the columns.
 
     A suffix does not tell which it is: a CSV file may have a row for each sample, and a file
@@ -193,7 +193,7 @@ def _read_file(path: Path, names: Sequence[str] | None, dbc: Sequence[Path]) -> 
     """
     if is_log_only(path.name):
         return _read_log(path, names, dbc)
-    table, failure = Numbers(), None
+    table, failure = FileNumbers(), None
     try:
         table = _read_table(path, names)
     except TableError as error:
@@ -217,7 +217,7 @@ def _read_file(path: Path, names: Sequence[str] | None, dbc: Sequence[Path]) -> 
     return log
 
 
-def _read_log(path: Path, names: Sequence[str] | None, dbc: Sequence[Path] = ()) -> Numbers:
+def _read_log(path: Path, names: Sequence[str] | None, dbc: Sequence[Path] = ()) -> FileNumbers:
     """Return each signal's finite samples as they were logged, without resampling.
 
     The trips or vehicles of one table are pooled, like those of several files.
@@ -229,7 +229,7 @@ def _read_log(path: Path, names: Sequence[str] | None, dbc: Sequence[Path] = ())
             raise
         # No statistic depends on the times, so any reading of them will do.
         log = read_log(path, names, dbc=dbc, time_unit="s", time_format="dmy")
-    found = Numbers(skipped_rows=log.skipped_rows, skipped_cells=log.skipped_cells)
+    found = FileNumbers(skipped_rows=log.skipped_rows, skipped_cells=log.skipped_cells)
     sources = list(log.sources.values()) or [log]
     if names is None:
         names = list(dict.fromkeys(name for each in sources for name in each.names()))
@@ -241,9 +241,9 @@ def _read_log(path: Path, names: Sequence[str] | None, dbc: Sequence[Path] = ())
     return found
 
 
-def _read_table(path: Path, names: Sequence[str] | None) -> Numbers:
+def _read_table(path: Path, names: Sequence[str] | None) -> FileNumbers:
     """Return one table's numbers, without the cells that hold none."""
-    found, reports = Numbers(), list[Skipped]()
+    found, reports = FileNumbers(), list[Skipped]()
     with listening(reports.append):
         for name, table in iter_data_columns(path, names):
             with suppress(TableError):  # Parquet's cells of some types cannot be converted.
@@ -252,7 +252,7 @@ def _read_table(path: Path, names: Sequence[str] | None) -> Numbers:
     return found
 
 
-def _add_column(found: Numbers, table: Table, name: str) -> None:
+def _add_column(found: FileNumbers, table: Table, name: str) -> None:
     is_sound, texts = table.has_numbers(name, math.nan), set[str]()
     if not is_sound.all():
         table, texts = table[is_sound], set(table[~is_sound].texts(name).tolist())

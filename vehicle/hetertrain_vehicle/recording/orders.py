@@ -18,7 +18,7 @@ from hetertrain_core.link.host import REAL_HOST, Host
 from hetertrain_core.protocol.frames import carries, pack, unpack_as
 from hetertrain_core.protocol.messages import Assignment, WantedJob
 from hetertrain_core.protocol.private import PRIVATE_NEED
-from hetertrain_core.protocol.rules.recording import RecordPlan, RecordPlans, Status
+from hetertrain_core.protocol.rules.recording import RecordingStatus, RecordPlan, RecordPlans
 from hetertrain_core.storage.files import write_whole
 from hetertrain_vehicle.recording import ERASED
 from hetertrain_vehicle.releases.assignment import job_refusal
@@ -45,9 +45,9 @@ class RecordOrders:
         self._erased = settings.recordings_directory / ERASED
         self._order = Assignment(node=settings.node, number=0)
         self._recorder: Recorder | None = None
-        self._statuses: dict[str, Status] = {}
+        self._statuses: dict[str, RecordingStatus] = {}
         self.plans: dict[str, RecordPlan] = {}
-        self.refusals: dict[str, Status] = {}
+        self.refusals: dict[str, RecordingStatus] = {}
         """The jobs in ``plans`` that the vehicle does not record for, each with the reason."""
         self.names: frozenset[str] = frozenset()
         """The signals that are being recorded."""
@@ -140,7 +140,7 @@ class RecordOrders:
     def _private(self) -> set[str]:
         return {each.job for each in self._order.jobs if PRIVATE_NEED in each.needs}
 
-    def _refusal(self, wanted: WantedJob) -> Status | None:
+    def _refusal(self, wanted: WantedJob) -> RecordingStatus | None:
         settings = self._settings
         try:
             is_declined = settings.job != wanted.job and bool(
@@ -149,8 +149,12 @@ class RecordOrders:
         except ValueError:
             is_declined = True
         if is_declined:
-            return Status.DECLINED
-        return Status.NOT_ALLOWED if settings.unlisted(self.plans[wanted.job].signals) else None
+            return RecordingStatus.DECLINED
+        return (
+            RecordingStatus.NOT_ALLOWED
+            if settings.unlisted(self.plans[wanted.job].signals)
+            else None
+        )
 
     def on_signals(self, heard: SignalsHeard) -> None:
         """Pass new signal values to the recorder. This runs in the signal source's thread."""
@@ -158,7 +162,7 @@ class RecordOrders:
             self._recorder.on_signals(heard)
 
     def poll(self) -> dict[str, str]:
-        """Bring the recorder up to date, and return each plain job's ``Status``."""
+        """Bring the recorder up to date, and return each plain job's ``RecordingStatus``."""
         self._statuses, private = dict(self.refusals), self._private()
         if (recorder := self._recorder) is not None:
             allowed = self._accepted()
@@ -187,7 +191,7 @@ class RecordOrders:
 
     def lacks_data(self, job: str) -> bool:
         """Tell whether a job waits for recordings, and the data folder has nothing instead."""
-        if self._statuses.get(job, Status.ENOUGH) is Status.ENOUGH:
+        if self._statuses.get(job, RecordingStatus.ENOUGH) is RecordingStatus.ENOUGH:
             return False
         files = (self._settings.directory / "data").glob("*")
         return all(path.suffix.lower() == ".dbc" for path in files)

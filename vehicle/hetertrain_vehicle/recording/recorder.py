@@ -16,10 +16,10 @@ from pathlib import Path
 
 from hetertrain._data.live.table import SignalsHeard, uptime
 from hetertrain_core.base.logging import Logger
-from hetertrain_core.protocol.rules.recording import RecordPlan, Status
+from hetertrain_core.protocol.rules.recording import RecordingStatus, RecordPlan
 from hetertrain_vehicle.recording import ERASED, sharing, trip_file
 from hetertrain_vehicle.recording.archive import DAY_SECONDS, Archive
-from hetertrain_vehicle.recording.sampler import Sampler
+from hetertrain_vehicle.recording.sampler import SignalSampler
 from hetertrain_vehicle.settings import VehicleSettings
 
 TICK_SECONDS = 1.0
@@ -43,7 +43,7 @@ class _Track:
     """One job's rows on their way to the disk."""
 
     job: str
-    sampler: Sampler
+    sampler: SignalSampler
     recipe: str = ""
     """The plan's ``sharing.recipe_of``. It is empty for a private job, whose files no other job may
     read."""
@@ -133,7 +133,7 @@ class Recorder:
                     track.sampler.grid.end_trip()
                     self._retired.append(self._tracks.pop(job))
             for job in plans.keys() - self._tracks.keys():
-                sampler = Sampler(plans[job], settings.signals_seconds_max)
+                sampler = SignalSampler(plans[job], settings.signals_seconds_max)
                 recipe = "" if job in private else sharing.recipe_of(plans[job])
                 self._tracks[job] = _Track(job, sampler, recipe)
 
@@ -144,20 +144,24 @@ class Recorder:
             for track in self._tracks.values():
                 track.sampler.grid.add(heard, now)
 
-    def status(self, job: str, plan: RecordPlan) -> Status:
+    def status(self, job: str, plan: RecordPlan) -> RecordingStatus:
         """Return whether a job has enough recordings for its plan, or else why it does not."""
         seconds, num_trips = self.archive.amount(job, plan)
         if seconds >= plan.min_seconds and num_trips >= plan.min_trips:
-            return Status.ENOUGH
+            return RecordingStatus.ENOUGH
         if (track := self._tracks.get(self._writers.get(job, job))) is None:
-            return Status.STOPPED
+            return RecordingStatus.STOPPED
         if self._failure:
-            return Status.DISK_FULL
+            return RecordingStatus.DISK_FULL
         if seconds or track.num_complete:
-            return Status.COLLECTING
+            return RecordingStatus.COLLECTING
         if not track.sampler.has_all:
-            return Status.SIGNALS_MISSING
-        return Status.COLLECTING if track.sampler.has_held else Status.CONDITION_UNMET
+            return RecordingStatus.SIGNALS_MISSING
+        return (
+            RecordingStatus.COLLECTING
+            if track.sampler.has_held
+            else RecordingStatus.CONDITION_UNMET
+        )
 
     def _run(self) -> None:
         is_last = False

@@ -25,7 +25,7 @@ limit allows for one report that brings the rows of the longest gap and margin."
 
 
 @dataclass(slots=True)
-class Rows:
+class TripRows:
     """Lines of CSV that belong to one trip."""
 
     lines: list[str] = field(default_factory=list)
@@ -33,7 +33,7 @@ class Rows:
     """The trip has ended."""
 
 
-class Sampler:
+class SignalSampler:
     """Samples the signals of one plan. Times are seconds of a monotonic clock."""
 
     def __init__(self, plan: RecordPlan, seconds_max: float | None) -> None:
@@ -50,22 +50,22 @@ class Sampler:
         )
         """The time grid that turns the source's reports into evenly spaced rows."""
         self._before = deque[tuple[int, str]](maxlen=round(plan.before_seconds * plan.rate))
-        self._rows = [Rows()]
+        self._rows = [TripRows()]
         self._number = 0
         """The number of the trip's last row, counted from 1."""
         self._last_kept, self._keeps_until = 0, -1
         self._num_waiting = 0
 
-    def drain(self, now: float) -> list[Rows]:
+    def drain(self, now: float) -> list[TripRows]:
         """Return the rows since the last call, trip by trip."""
         self.grid.end_if_silent(now)
-        rows, self._rows, self._num_waiting = self._rows, [Rows()], 0
+        rows, self._rows, self._num_waiting = self._rows, [TripRows()], 0
         return rows
 
     def _close_trip(self) -> None:
         if self._number:
             self._rows[-1].is_last = True
-            self._rows.append(Rows())
+            self._rows.append(TripRows())
         self._number, self._last_kept, self._keeps_until = 0, 0, -1
         self._before.clear()
 

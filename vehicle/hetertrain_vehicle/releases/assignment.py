@@ -68,7 +68,7 @@ INSTALLING_SECONDS = 30.0
 _TASK = re.compile(r"[A-Za-z_][\w.]*:\w+")
 
 
-class Choice(StoredAssignment):
+class JobChoice(StoredAssignment):
     """One vehicle's choice among the jobs that it is wanted for; the agent's thread owns it."""
 
     def __init__(self, settings: VehicleSettings, log: Logger) -> None:
@@ -228,7 +228,7 @@ class Choice(StoredAssignment):
         self._choose()
 
     @classmethod
-    def of_agent(cls, settings: VehicleSettings) -> Choice:
+    def of_agent(cls, settings: VehicleSettings) -> JobChoice:
         """Return the agent's choice in another process. The packages that it has declined stay so,
         unless they or their libraries have been installed since.
         """

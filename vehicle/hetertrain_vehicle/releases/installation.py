@@ -40,10 +40,10 @@ from typing import Any
 from hetertrain_core.base.retry import retry_seconds
 from hetertrain_core.releases.canary.canary_period import CanaryPeriod
 from hetertrain_core.releases.files.ways import choose_ways, span_name
-from hetertrain_core.releases.fit import Accepted
+from hetertrain_core.releases.fit import DeclaredInterfaces
 from hetertrain_core.releases.release import Manifest
 from hetertrain_core.releases.standing import NO_REASON, ReasonCode, Why
-from hetertrain_vehicle.releases.progress import AnyReport, Inventory, Progress
+from hetertrain_vehicle.releases.progress import AnyReport, DiskContents, ReleaseProgress
 
 SAVE_SECONDS = 30.0
 """A power cut loses the finite reports of this long at most."""
@@ -59,7 +59,7 @@ Packed = Mapping[str, tuple[str | None, str]]
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class ReleaseOffer:
     """A release that this vehicle is to use."""
 
     name: str
@@ -75,12 +75,12 @@ class Offer:
 class AssignedRelease:
     """What the control plane says about one job."""
 
-    offer: Offer | None = None
+    offer: ReleaseOffer | None = None
     recalled: Sequence[str] = ()
     unfit: Sequence[str] | None = None
     """The releases that an older offer replaces; None: any."""
-    shadow: Offer | None = None
-    alternatives: Sequence[Offer] = ()
+    shadow: ReleaseOffer | None = None
+    alternatives: Sequence[ReleaseOffer] = ()
     """Further releases that the vehicle may activate."""
     held: Sequence[str] = ()
     """The releases whose stage has no place for this vehicle yet."""
@@ -90,7 +90,7 @@ class AssignedRelease:
 
 @dataclass(frozen=True, slots=True)
 class Verify:
-    """Hash all releases, and answer with an ``Inventory``."""
+    """Hash all releases, and answer with an ``DiskContents``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ class Save:
 class Install:
     """Put a release together, or repair it, of fetched files and those that are ``here``."""
 
-    offer: Offer
+    offer: ReleaseOffer
     packed: Packed
     here: Mapping[str, str]
 
@@ -140,7 +140,7 @@ class Installation:
 
     def __init__(
         self,
-        progress: Progress,
+        progress: ReleaseProgress,
         *,
         is_saved: bool = True,
         hides_verdicts: bool = False,
@@ -148,7 +148,7 @@ class Installation:
     ) -> None:
         self.progress, self._hides_verdicts = progress, hides_verdicts
         self._allows_shadows = allows_shadows
-        self.disk = Inventory()
+        self.disk = DiskContents()
         self.is_verified = False
         """Whether the disk was looked at since the start."""
         self.package_files: Mapping[str, str] = {}
@@ -177,12 +177,12 @@ class Installation:
         return replace(order, offer=next(ready, wanted[0] if wanted else order.offer))
 
     @property
-    def awaited(self) -> list[Offer]:
+    def awaited(self) -> list[ReleaseOffer]:
         """The releases on offer that are later than ``order.offer``, the latest first."""
         chosen = self.order.offer if self.order else None
         return [o for o in self._viable() if chosen and o.manifest.rank > chosen.manifest.rank]
 
-    def _viable(self) -> list[Offer]:
+    def _viable(self) -> list[ReleaseOffer]:
         offers = (self._order.offer, *self._order.alternatives) if self._order else ()
         found = (
             o for o in offers if o and not (self.progress.is_barred(o.name) or self.refusal_of(o))
@@ -197,7 +197,7 @@ class Installation:
         is_held = is_held and name != self.disk.current and self._is_working(self.disk.current)
         return HELD if is_held else NO_REASON
 
-    def accept(self, accepted: Accepted) -> None:
+    def accept(self, accepted: DeclaredInterfaces) -> None:
         """Take what the application declares now."""
         if accepted != self.disk.accepted:
             self.disk = replace(self.disk, accepted=accepted)
@@ -255,7 +255,7 @@ class Installation:
         self._is_fresh = False
         return self._pending
 
-    def done(self, found: Inventory | None, failure: str, now: float) -> None:
+    def done(self, found: DiskContents | None, failure: str, now: float) -> None:
         """Learn how the effect ended: with what ``Verify`` has found, or with a failure."""
         effect, self._pending = self._pending, None
         assert effect is not None, "an effect was asked for"
@@ -357,7 +357,7 @@ class Installation:
         """Filter the ways back. A damaged file of interfaces must not prevent a rollback."""
         return [name for name in names if self.disk.accepted.damage or not self.disk.misfit(name)]
 
-    def refusal_of(self, offer: Offer) -> Why:
+    def refusal_of(self, offer: ReleaseOffer) -> Why:
         """Return why the vehicle refuses an offer, if it does."""
         current, unfit = self.disk.current, self._order.unfit if self._order else None
         stays = self._is_working(current) and unfit is not None and current not in unfit
@@ -365,7 +365,7 @@ class Installation:
             return Why("a newer release is in use, and has not been rolled back")
         return offer.refusal
 
-    def _wanted(self) -> Offer | None:
+    def _wanted(self) -> ReleaseOffer | None:
         offer = None if self.order is None else self.order.offer
         return (
             None
@@ -373,7 +373,7 @@ class Installation:
             else offer
         )
 
-    def _wanted_shadow(self) -> Offer | None:
+    def _wanted_shadow(self) -> ReleaseOffer | None:
         shadow = self.order.shadow if self.order and self._allows_shadows else None
         if shadow is None or shadow.refusal or shadow.name == self.disk.current:
             return None
@@ -428,7 +428,7 @@ class Installation:
             kept.add(self.progress.fetched)
         return kept | {each.name for each in coming if each is not None}
 
-    def to_install(self) -> Offer | None:
+    def to_install(self) -> ReleaseOffer | None:
         """Return the release whose files the vehicle needs next, if any."""
         if not self._hides_verdicts:
             is_useless = self.awaits_signals and ReasonCode.LACKS_SIGNAL in self.signal_note.codes

@@ -44,7 +44,7 @@ from hetertrain_core.releases.release import SHADOW, Manifest
 from hetertrain_core.storage.files import sha256_of, sync
 from hetertrain_core.storage.modes import ENTERED
 from hetertrain_vehicle.releases.installation import Install
-from hetertrain_vehicle.releases.progress import Inventory
+from hetertrain_vehicle.releases.progress import DiskContents
 
 TEMPORARY = ".tmp"
 ACTIVATED = ".activated"
@@ -73,7 +73,7 @@ class ModelSlot:
             return name if _DIGEST.fullmatch(name) else ""
         return ""
 
-    def verify(self) -> Inventory:
+    def verify(self) -> DiskContents:
         """Compare every release with its manifest, and that with its name. Raises ``OSError``."""
         names = sorted(path.name for path in self.folder.iterdir()) if self.folder.exists() else []
         folders = [name for name in names if _DIGEST.fullmatch(name.removesuffix(TEMPORARY))]
@@ -94,7 +94,7 @@ class ModelSlot:
             with suppress(OSError):  # Its trial says the same, unless the state is lost too.
                 marks[current].touch(READABLE)
         activated = frozenset(name for name, mark in marks.items() if mark.exists())
-        return Inventory(current, whole, files, frozenset(folders), shadow, activated)
+        return DiskContents(current, whole, files, frozenset(folders), shadow, activated)
 
     def _manifest(self, release: str) -> Manifest | None:
         with suppress(OSError, ValidationError):

@@ -20,7 +20,7 @@ from hetertrain_core.releases.files.downloads import PART, Downloads
 from hetertrain_core.releases.files.ways import span_name
 from hetertrain_core.releases.packages.package_outline import Libraries, Outline, read_outline
 from hetertrain_vehicle.releases.package_files import PackageFiles
-from hetertrain_vehicle.rules.budgets import Ledger
+from hetertrain_vehicle.rules.budgets import BudgetLedger
 from hetertrain_vehicle.settings import VehicleSettings
 
 FIRST_BYTES = 1 << 14
@@ -30,7 +30,7 @@ RECHECK_SECONDS = 10.0
 
 
 @dataclass(frozen=True, slots=True)
-class Admission:
+class PackageDecision:
     """What the vehicle does about a package now."""
 
     next_bytes: int | None = 0
@@ -44,13 +44,15 @@ class Admission:
 class PackageGate:
     """Paces the packages among one vehicle's downloads; the agent's thread owns it."""
 
-    def __init__(self, settings: VehicleSettings, downloads: Downloads, ledger: Ledger) -> None:
+    def __init__(
+        self, settings: VehicleSettings, downloads: Downloads, ledger: BudgetLedger
+    ) -> None:
         self._settings, self._downloads, self._ledger = settings, downloads, ledger
         self._bases = PackageFiles(settings.directory)
         self._lacks_libraries: dict[str, bool] = {}
         self._recheck_at = 0.0
 
-    def admit(self, packages: list[str], network: str, now: float) -> dict[str, Admission]:
+    def admit(self, packages: list[str], network: str, now: float) -> dict[str, PackageDecision]:
         """Judge the packages that are wanted, and limit their downloads accordingly."""
         if now >= self._recheck_at:
             self._lacks_libraries, self._recheck_at = {}, now + RECHECK_SECONDS
@@ -65,17 +67,17 @@ class PackageGate:
         if self._ledger.room_bytes(now) < 0:
             self._bases.forget(self._bases.kept())
 
-    def _judge(self, package: str, network: str, now: float) -> Admission:
+    def _judge(self, package: str, network: str, now: float) -> PackageDecision:
         file = self._downloads.find(package) or self._downloads.folder / f"{package}{PART}"
         if (read := read_outline(file)) is None:
-            return Admission(FIRST_BYTES)
+            return PackageDecision(FIRST_BYTES)
         size_bytes, outline = read
         if (rest_bytes := size_bytes - _size_of(file)) < 0:
-            return Admission(None)
+            return PackageDecision(None)
         if package not in self._lacks_libraries:
             self._lacks_libraries[package] = bool(missing_libraries(outline))
         if self._lacks_libraries[package]:
-            return Admission(missing=outline)
+            return PackageDecision(missing=outline)
         own = self._bases.find()
         own_bytes = sum(num for name, num in outline.large_files.items() if span_name(name) in own)
         damaged = (self._settings.directory / "packages" / package).rglob("*")
@@ -86,9 +88,9 @@ class PackageGate:
         elif budget := self._ledger.exceeded_by(link_bytes, network):
             why = f"is larger than what {budget} leave for training"
         else:
-            return Admission(PIECE_BYTES_MAX)
+            return PackageDecision(PIECE_BYTES_MAX)
         text = f"the package of {size_bytes / 1e6:.1f} MB {why}"
-        return Admission(held_by=Coded.of(Code.BUDGET, text))
+        return PackageDecision(held_by=Coded.of(Code.BUDGET, text))
 
     def _disk_shortage(self, num_bytes: int, outline: Outline, now: float) -> str:
         """Name the limit that so many further bytes exceed, after deleting what can be spared."""

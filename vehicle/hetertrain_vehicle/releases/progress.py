@@ -23,23 +23,23 @@ from hetertrain_core.releases.canary.disagreement import (
 from hetertrain_core.releases.canary.production_error import VALUE_MAX
 from hetertrain_core.releases.canary.shadow import PairReport, Pairs
 from hetertrain_core.releases.changed_task import is_new_task
-from hetertrain_core.releases.fit import FILE, Accepted
+from hetertrain_core.releases.fit import FILE, DeclaredInterfaces
 from hetertrain_core.releases.release import DISAGREEMENT, Manifest, WatchRule
 from hetertrain_core.releases.standing import NO_REASON, Why
-from hetertrain_vehicle.releases.unused_reports import Cause, Unused, UnusedCount
+from hetertrain_vehicle.releases.unused_reports import Unused, UnusedCause, UnusedCount
 
 Report = tuple[str, Mapping[str, float]]
 """A release's digest, and the metrics that the application has measured with it."""
 AnyReport = Report | PairReport | DisagreementReport | Unused
-_GONE = Unused(Cause.OUTDATED, "its release is deleted or damaged")
+_GONE = Unused(UnusedCause.OUTDATED, "its release is deleted or damaged")
 _OTHER_LINKS = Unused(
-    Cause.OUTDATED, "release and shadow are not the targets of current and shadow"
+    UnusedCause.OUTDATED, "release and shadow are not the targets of current and shadow"
 )
-_NOT_COMPARED = Unused(Cause.OUTDATED, "no rule needs the disagreement of these models")
+_NOT_COMPARED = Unused(UnusedCause.OUTDATED, "no rule needs the disagreement of these models")
 
 
 @dataclass(frozen=True, slots=True)
-class Inventory:
+class DiskContents:
     """What is on the disk."""
 
     current: str = ""
@@ -53,7 +53,7 @@ class Inventory:
     """The release that the link ``shadow`` leads to."""
     activated: frozenset[str] = frozenset()
     """The whole releases that are marked as having been in use."""
-    accepted: Accepted = field(default_factory=Accepted)
+    accepted: DeclaredInterfaces = field(default_factory=DeclaredInterfaces)
     """The interfaces that the application has declared."""
 
     def misfit(self, name: str, manifest: Manifest | None = None) -> str:
@@ -80,7 +80,7 @@ class Inventory:
         return rule.metric if (rule := self.rule(name)) else ""
 
 
-class Progress(BaseModel):
+class ReleaseProgress(BaseModel):
     """What a vehicle remembers of one job's releases, each by the SHA-256 of its manifest."""
 
     used: list[str] = []
@@ -101,7 +101,7 @@ class Progress(BaseModel):
     disagreements: Disagreements | None = None
     """The same without true values."""
     unused: dict[str, UnusedCount] = {}
-    """The reports that have not counted, by their ``Cause``."""
+    """The reports that have not counted, by their ``UnusedCause``."""
 
     def verdicts(self) -> dict[str, bool]:
         """Return whether each release that has a verdict has passed."""
@@ -128,7 +128,7 @@ class Progress(BaseModel):
         trial.retry, self.trials[name] = number, trial
         return True
 
-    def earlier(self, disk: Inventory) -> list[str]:
+    def earlier(self, disk: DiskContents) -> list[str]:
         """Return the releases that were in use and are not barred, the latest first."""
         return [n for n in reversed(self.used) if n != disk.current and not self.is_barred(n)]
 
@@ -142,7 +142,7 @@ class Progress(BaseModel):
         own = self.disagreements
         return own if own and (own.pairs.shadow, own.pairs.active) == (shadow, active) else None
 
-    def pass_time(self, seconds: float, disk: Inventory) -> None:
+    def pass_time(self, seconds: float, disk: DiskContents) -> None:
         """Count powered time for the release in use, and for its shadow."""
         if (trial := self._running(disk)) is not None:
             trial.pass_time(seconds)
@@ -153,7 +153,7 @@ class Progress(BaseModel):
         for each in self.unused.values():
             each.quiet_seconds += seconds
 
-    def add(self, report: AnyReport, disk: Inventory) -> bool:
+    def add(self, report: AnyReport, disk: DiskContents) -> bool:
         """Count a report for the release that it names, or as unused. Return whether it is worth
         saving, which a mere sign of life is not.
         """
@@ -171,10 +171,12 @@ class Progress(BaseModel):
             self.unused.setdefault(unused.cause.value, UnusedCount()).add(unused)
         return True
 
-    def _unknown(self, names: Iterable[str], disk: Inventory) -> Unused | None:
+    def _unknown(self, names: Iterable[str], disk: DiskContents) -> Unused | None:
         for name in names:
             if not (name in disk.whole or name in self.trials or name in self._compared()):
-                return Unused(Cause.UNKNOWN_RELEASE, f"no release here has the digest {name!r}")
+                return Unused(
+                    UnusedCause.UNKNOWN_RELEASE, f"no release here has the digest {name!r}"
+                )
         return None
 
     def _compared(self) -> list[str]:
@@ -183,7 +185,7 @@ class Progress(BaseModel):
         return [each.shadow for each in both if each]
 
     def _add_metrics(
-        self, name: str, metrics: Mapping[str, float], disk: Inventory
+        self, name: str, metrics: Mapping[str, float], disk: DiskContents
     ) -> Unused | None:
         if (trial := self._running(disk)) is not None:
             watched = disk.watched(disk.current)
@@ -194,7 +196,7 @@ class Progress(BaseModel):
         if not metrics:
             return None
         if misfit := disk.misfit(name):
-            return Unused(Cause.UNFIT, misfit)
+            return Unused(UnusedCause.UNFIT, misfit)
         if name not in self.trials:  # The application was faster than the check after a switch.
             self.trials[name] = CanaryPeriod()
         trial, watched = self.trials[name], disk.watched(name)
@@ -202,17 +204,17 @@ class Progress(BaseModel):
         for metric, value in metrics.items():
             if metric not in trial.means and abs(value) <= VALUE_MAX:
                 text = f"a release keeps {METRICS_MAX} metrics, so {metric!r} is left out"
-                return Unused(Cause.TOO_MANY_METRICS, text)
+                return Unused(UnusedCause.TOO_MANY_METRICS, text)
         # An application may report each of its metrics in a line of its own.
         is_known = not watched or watched in trial.means or trial.num_undefined
         return None if is_known or trial.compares_outputs(disk.rule(name)) else _lacks(watched)
 
-    def _add_pair(self, report: PairReport, disk: Inventory) -> Unused | None:
+    def _add_pair(self, report: PairReport, disk: DiskContents) -> Unused | None:
         shadow, active = report[:2]
         if active != disk.current or active not in disk.whole or shadow not in disk.whole:
             return _OTHER_LINKS
         if misfit := disk.misfit(active) or disk.misfit(shadow):
-            return Unused(Cause.UNFIT, misfit)
+            return Unused(UnusedCause.UNFIT, misfit)
         if shadow == self.rival(disk):
             swapped = {name: pair[::-1] for name, pair in report.metrics.items()}
             has_counted = self.trials[active].add_pair(swapped, disk.watched(active))
@@ -227,9 +229,9 @@ class Progress(BaseModel):
             return None
         if report.metrics and not pairs.num and pairs.metric not in (*report.metrics, DISAGREEMENT):
             return _lacks(pairs.metric)
-        return Unused(Cause.NO_REFERENCE, f"the older model has no finite {pairs.metric!r}")
+        return Unused(UnusedCause.NO_REFERENCE, f"the older model has no finite {pairs.metric!r}")
 
-    def _add_disagreement(self, report: DisagreementReport, disk: Inventory) -> Unused | None:
+    def _add_disagreement(self, report: DisagreementReport, disk: DiskContents) -> Unused | None:
         shadow, active = report[:2]
         if active not in disk.whole or (shadow and active != disk.current):
             return _OTHER_LINKS
@@ -253,11 +255,11 @@ class Progress(BaseModel):
             return _NOT_COMPARED
         return None
 
-    def candidate(self, disk: Inventory) -> str:
+    def candidate(self, disk: DiskContents) -> str:
         """Return the release that runs as the shadow, unless it has been in use before."""
         return "" if disk.shadow in self.used else disk.shadow
 
-    def rival(self, disk: Inventory) -> str:
+    def rival(self, disk: DiskContents) -> str:
         """Return the previous release while a canary period compares with it; else empty."""
         trial = self._running(disk)
         rule = disk.rule(disk.current) if trial is not None and trial.is_running else None
@@ -269,10 +271,10 @@ class Progress(BaseModel):
             return name if trial.compares_outputs(rule) and not self._lack(disk) else ""
         return name if name and disk.whole[name].input == disk.whole[disk.current].input else ""
 
-    def _previous(self, disk: Inventory) -> str:
+    def _previous(self, disk: DiskContents) -> str:
         return next((name for name in self.earlier(disk) if name in disk.whole), "")
 
-    def _lack(self, disk: Inventory, *, allows_shadows: bool = True) -> Why:
+    def _lack(self, disk: DiskContents, *, allows_shadows: bool = True) -> Why:
         """Say why the outputs of the release in use cannot be compared with the previous one's."""
         if not (name := self._previous(disk)):
             return NO_PREVIOUS
@@ -286,7 +288,7 @@ class Progress(BaseModel):
         return NO_REASON if allows_shadows else NO_SHADOWS
 
     def judge(
-        self, disk: Inventory, *, is_alone: bool = False, allows_shadows: bool = True
+        self, disk: DiskContents, *, is_alone: bool = False, allows_shadows: bool = True
     ) -> bool:
         """Judge the release in use as ``CanaryPeriod.judge`` does; return whether that was
         necessary.
@@ -305,12 +307,12 @@ class Progress(BaseModel):
             trial.fix_baseline(rule, CanaryPeriod() if is_new else before)
         return is_running
 
-    def _running(self, disk: Inventory) -> CanaryPeriod | None:
+    def _running(self, disk: DiskContents) -> CanaryPeriod | None:
         """Return the active release's trial, which pauses while the application cannot run it."""
         is_running = disk.current in disk.whole and not disk.misfit(disk.current)
         return self.trials[disk.current] if is_running else None
 
-    def _canary_period_before(self, disk: Inventory) -> tuple[CanaryPeriod, bool]:
+    def _canary_period_before(self, disk: DiskContents) -> tuple[CanaryPeriod, bool]:
         """Return the latest earlier trial that has the metric of the release in use, and whether
         the task has changed since. If its files are gone, the previous release stands for it.
         """
@@ -323,4 +325,6 @@ class Progress(BaseModel):
 
 
 def _lacks(metric: str) -> Unused:
-    return Unused(Cause.UNKNOWN_METRIC, f"it lacks {metric!r}, by which the release is judged")
+    return Unused(
+        UnusedCause.UNKNOWN_METRIC, f"it lacks {metric!r}, by which the release is judged"
+    )

@@ -13,7 +13,7 @@ from hetertrain_core.base.errors import StoreError
 from hetertrain_core.base.logging import Logger
 from hetertrain_core.storage.files import write_whole
 from hetertrain_vehicle.releases.installation import Save
-from hetertrain_vehicle.releases.progress import Progress
+from hetertrain_vehicle.releases.progress import ReleaseProgress
 
 STATE_FILE, COPY_FILE = "state.json", "state.copy"
 FORMAT = 2
@@ -21,7 +21,7 @@ FIRST_KEYS = {"before", "withdrawn", "trials"}
 """Of stored files of format 1, which had neither a number nor a checksum."""
 
 
-def read_progress(folder: Path, log: Logger) -> tuple[Progress, bool]:
+def read_progress(folder: Path, log: Logger) -> tuple[ReleaseProgress, bool]:
     """Return what is remembered, and whether the files need no rewriting.
 
     Raises:
@@ -35,7 +35,7 @@ def read_progress(folder: Path, log: Logger) -> tuple[Progress, bool]:
             num_missing += 1
         except (OSError, ValueError, TypeError, KeyError) as error:
             log.warning("release_state_damaged", file=str(path), error=str(error))
-    return found[0] if found else Progress(), 2 in (len(found), num_missing)
+    return found[0] if found else ReleaseProgress(), 2 in (len(found), num_missing)
 
 
 def write_progress(folder: Path, save: Save) -> None:
@@ -46,7 +46,7 @@ def write_progress(folder: Path, save: Save) -> None:
         write_whole(folder / name, (text,))
 
 
-def _parse(path: Path) -> Progress:
+def _parse(path: Path) -> ReleaseProgress:
     plain = dict(json.loads(path.read_bytes()))
     if plain.keys() == FIRST_KEYS:
         plain["used"] = [plain["before"]] if plain["before"] else []
@@ -54,7 +54,7 @@ def _parse(path: Path) -> Progress:
         raise ValueError("its checksum is wrong")
     elif plain["format"] != FORMAT:
         raise StoreError(f"{path} has format {plain['format']}, not {FORMAT}: upgrade the agent")
-    return Progress.model_validate(plain)
+    return ReleaseProgress.model_validate(plain)
 
 
 def _checksum(plain: dict[str, Any]) -> str:

@@ -12,7 +12,7 @@ from hetertrain_core.releases.canary.production_error import NO_WINDOW
 from hetertrain_core.releases.phrases import codes_of
 from hetertrain_core.releases.release import FAILED, RECALLED, UNCHECKED
 from hetertrain_core.releases.standing import NO_REASON, ReasonCode, Standing, Why
-from hetertrain_vehicle.releases.installation import Installation, Offer
+from hetertrain_vehicle.releases.installation import Installation, ReleaseOffer
 
 WHY_CHARACTERS_MAX = 128
 DEFERRED_TIMES = 10
@@ -82,7 +82,7 @@ def _canary_state(machine: Installation, name: str, download: Why) -> ReleaseSta
 
 
 def _standing(
-    machine: Installation, name: str, offer: Offer | None, trial: CanaryPeriod, download: Why
+    machine: Installation, name: str, offer: ReleaseOffer | None, trial: CanaryPeriod, download: Why
 ) -> tuple[Standing, Why]:
     disk = machine.disk
     failure, why = failed(machine.failure), Why(trial.why, codes_of(trial.why, trial.codes))

@@ -37,7 +37,7 @@ from hetertrain_vehicle.releases.installation import (
     Effect,
     Install,
     Installation,
-    Offer,
+    ReleaseOffer,
     Save,
     Switch,
     SwitchShadow,
@@ -45,7 +45,7 @@ from hetertrain_vehicle.releases.installation import (
 )
 from hetertrain_vehicle.releases.model_slot import ModelSlot
 from hetertrain_vehicle.releases.package_files import PackageFiles
-from hetertrain_vehicle.releases.progress import AnyReport, Inventory, Progress
+from hetertrain_vehicle.releases.progress import AnyReport, DiskContents, ReleaseProgress
 from hetertrain_vehicle.releases.release_state import read_progress, write_progress
 from hetertrain_vehicle.releases.release_states import failed, plain_state, release_states
 from hetertrain_vehicle.releases.report_file import ReportFile
@@ -74,14 +74,14 @@ class JobModel:
     @property
     def is_blank(self) -> bool:
         """Whether there is nothing to remember of it, as after an offer that was refused."""
-        return self.machine.progress == Progress() and not self.slot.folder.exists()
+        return self.machine.progress == ReleaseProgress() and not self.slot.folder.exists()
 
 
 @dataclass(slots=True)
-class Outcome:
+class EffectOutcome:
     """How an effect ended; the disk's thread fills it in."""
 
-    found: Inventory | None = None
+    found: DiskContents | None = None
     failure: str = ""
     is_mismatch: bool = False
 
@@ -90,12 +90,12 @@ class Outcome:
 class _Assigned:
     """The releases in an assignment. The keys are jobs."""
 
-    offers: dict[str, Offer] = field(default_factory=dict)
-    shadows: dict[str, Offer] = field(default_factory=dict)
+    offers: dict[str, ReleaseOffer] = field(default_factory=dict)
+    shadows: dict[str, ReleaseOffer] = field(default_factory=dict)
     recall: Recall | None = None
-    alternatives: list[Offer] = field(default_factory=list)
+    alternatives: list[ReleaseOffer] = field(default_factory=list)
     held: Sequence[str] = ()
-    retries: list[tuple[Offer, int]] = field(default_factory=list)
+    retries: list[tuple[ReleaseOffer, int]] = field(default_factory=list)
 
     def of_job(self, job: str, recalled: Sequence[str]) -> AssignedRelease:
         """Return what it says about one job."""
@@ -127,9 +127,9 @@ class Releases:
         self._read_at = self._looked_at = math.inf
         self._refusal = ""
         self._is_closed = False
-        self._offers: tuple[Offer, ...] = ()
-        self._shadows: tuple[Offer, ...] = ()
-        self._alternatives: tuple[Offer, ...] = ()
+        self._offers: tuple[ReleaseOffer, ...] = ()
+        self._shadows: tuple[ReleaseOffer, ...] = ()
+        self._alternatives: tuple[ReleaseOffer, ...] = ()
         self._models: dict[str, JobModel] = {}
         try:
             for path in sorted(self._folder.glob("*")):
@@ -194,7 +194,7 @@ class Releases:
         self._is_closed = True
         for model in self._models.values():
             if save := model.machine.unsaved():
-                self._run(partial(self._perform, model.slot, save, Outcome()), nothing)
+                self._run(partial(self._perform, model.slot, save, EffectOutcome()), nothing)
 
     def _check_signals(self, job: str, machine: Installation) -> None:
         """Hold back an offer whose signals are missing. A vehicle without a source only says so,
@@ -293,7 +293,7 @@ class Releases:
 
     def _offer(
         self, release: Release, now: float, *, is_shadow: bool = False, retry: int = 0
-    ) -> Offer:
+    ) -> ReleaseOffer:
         manifest, refusal = Manifest.model_validate_json(release.manifest), ""
         assigned = self._order.releases if self._order else ()
         try:
@@ -308,7 +308,7 @@ class Releases:
         name = hashlib.sha256(release.manifest).hexdigest()
         why = self._declined(manifest) or (is_shadow and self._why_no_shadows()) or Why(refusal)
         taken = manifest.only(self._settings.model_formats)
-        return Offer(name, release.manifest, taken, release.packed, why)
+        return ReleaseOffer(name, release.manifest, taken, release.packed, why)
 
     def _why_no_shadows(self) -> Why:
         """A shadow serves only its comparison, which a vehicle that hides verdicts withholds."""
@@ -348,7 +348,7 @@ class Releases:
                 self._log.info("release_judged", release=name, is_good=trial.is_good, why=trial.why)
 
     def _go_on(self, model: JobModel, now: float) -> None:
-        machine, outcome = model.machine, Outcome()
+        machine, outcome = model.machine, EffectOutcome()
         self._check_signals(model.slot.folder.name, machine)
         effect = machine.next(self._refusal, lambda file: bool(self._downloads.find(file)), now)
         if effect is None:
@@ -371,7 +371,7 @@ class Releases:
         else:
             self._run(partial(self._perform, model.slot, effect, outcome), end)
 
-    def _perform(self, slot: ModelSlot, effect: Effect, outcome: Outcome) -> None:
+    def _perform(self, slot: ModelSlot, effect: Effect, outcome: EffectOutcome) -> None:
         try:
             match effect:
                 case Verify():
@@ -410,7 +410,7 @@ def _accepts(what: str) -> Why:
     return Why(DECLINED + what, ReasonCode.DECLINED)
 
 
-def _sizes(offer: Offer) -> Iterator[tuple[str, int]]:
+def _sizes(offer: ReleaseOffer) -> Iterator[tuple[str, int]]:
     """Yield what is fetched for a release, and the most that compression makes of its bytes."""
     sizes = {file.sha256: file.bytes for file in offer.manifest.files.values()}
     for file, _, packed in offer.packed:

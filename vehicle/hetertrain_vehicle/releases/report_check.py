@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hetertrain._cli.doctor.run import Finding, ok, warning
+from hetertrain._cli.doctor.run import DoctorFinding, ok, warning
 from hetertrain._inference.released import REPORTS, REPORTS_BYTES_MAX
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.base.text import printable
@@ -19,7 +19,7 @@ ADVICE = (
 )
 
 
-def check_reports(folder: Path) -> Finding:
+def check_reports(folder: Path) -> DoctorFinding:
     """Say which lines have not counted, for each model in a vehicle's folder ``releases``.
 
     Raises:

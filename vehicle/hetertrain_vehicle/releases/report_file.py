@@ -19,8 +19,8 @@ from hetertrain_core.learning.metrics import check_metrics
 from hetertrain_core.releases.canary.disagreement import DisagreementReport
 from hetertrain_core.releases.canary.shadow import PairReport
 from hetertrain_core.releases.release import DISAGREEMENT
-from hetertrain_vehicle.releases.progress import AnyReport, Progress
-from hetertrain_vehicle.releases.unused_reports import EXPECTED, Cause, Unused, UnusedCount
+from hetertrain_vehicle.releases.progress import AnyReport, ReleaseProgress
+from hetertrain_vehicle.releases.unused_reports import EXPECTED, Unused, UnusedCause, UnusedCount
 
 LINE_BYTES_MAX = 1 << 16
 LOG_SECONDS = 600.0
@@ -33,7 +33,7 @@ _PRINTED = re.compile(rb":\s*[-+]?(?:nan|inf)\b", re.IGNORECASE)
 class ReportFile:
     """The reports of one job."""
 
-    def __init__(self, path: Path, progress: Progress, log: Logger) -> None:
+    def __init__(self, path: Path, progress: ReleaseProgress, log: Logger) -> None:
         self._path = path
         self._log = log
         self.read = progress.reports_read
@@ -92,19 +92,21 @@ class ReportFile:
 def _parse(content: bytes, is_full: bool) -> Iterator[AnyReport]:
     lines = content.splitlines()
     if is_full and (num := lines.count(b"")):
-        yield Unused(Cause.FILE_FULL, "the agent had not read the file for too long", num)
+        yield Unused(UnusedCause.FILE_FULL, "the agent had not read the file for too long", num)
     for line in filter(None, lines):
         if len(line) > LINE_BYTES_MAX:
-            yield Unused(Cause.TOO_LONG, f"a line may have {LINE_BYTES_MAX:,} bytes")
+            yield Unused(UnusedCause.TOO_LONG, f"a line may have {LINE_BYTES_MAX:,} bytes")
             continue
         try:
             yield _report(line)
         except json.JSONDecodeError as error:
-            yield Unused(Cause.MALFORMED, f"it is not JSON: {error.msg} at column {error.colno}")
+            yield Unused(
+                UnusedCause.MALFORMED, f"it is not JSON: {error.msg} at column {error.colno}"
+            )
         except KeyError as error:
-            yield Unused(Cause.MALFORMED, f"it lacks {error}")
+            yield Unused(UnusedCause.MALFORMED, f"it lacks {error}")
         except _MALFORMED as error:
-            yield Unused(Cause.MALFORMED, str(error))
+            yield Unused(UnusedCause.MALFORMED, str(error))
 
 
 def _report(line: bytes) -> AnyReport:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 DETAIL_CHARACTERS_MAX = 160
 
 
-class Cause(StrEnum):
+class UnusedCause(StrEnum):
     """Why a line of the file ``reports`` does not count; ``docs/reference/application.md``."""
 
     MALFORMED = "malformed"
@@ -23,14 +23,14 @@ class Cause(StrEnum):
     NO_REFERENCE = "no_reference"
 
 
-EXPECTED = frozenset((Cause.OUTDATED, Cause.NO_REFERENCE))
+EXPECTED = frozenset((UnusedCause.OUTDATED, UnusedCause.NO_REFERENCE))
 """A correct application writes such lines too, as when a true value arrives after a switch."""
 
 
 class Unused(NamedTuple):
     """Lines that do not count."""
 
-    cause: Cause
+    cause: UnusedCause
     detail: str
     num: int = 1
 

@@ -43,7 +43,7 @@ that verdicts have kept."""
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class BudgetLimits:
     """What may be used; what is not named is free."""
 
     megabytes_per_month: Mapping[str, float] = field(default_factory=dict)
@@ -56,10 +56,10 @@ class Limits:
     """Whether ``disk_mib`` covers scratch, and all else whose size depends on the data."""
 
 
-class Ledger:
+class BudgetLedger:
     """Counts what one node uses; one thread owns it."""
 
-    def __init__(self, directory: Path, limits: Limits, log: Logger) -> None:
+    def __init__(self, directory: Path, limits: BudgetLimits, log: Logger) -> None:
         """Go on from the count in ``directory``; one that cannot be read starts at 0."""
         self._directory = directory
         self._limits = limits

@@ -26,7 +26,7 @@ from hetertrain_core.protocol.rules.eligibility import (
     parse_rules,
 )
 from hetertrain_vehicle.rules.allowance import Transfers
-from hetertrain_vehicle.rules.budgets import Ledger
+from hetertrain_vehicle.rules.budgets import BudgetLedger
 from hetertrain_vehicle.rules.job_rules import forbidden_signal
 from hetertrain_vehicle.rules.network_type import network_type
 
@@ -82,7 +82,7 @@ class Permissions:
         train_when: tuple[str, ...],
         send_when: tuple[str, ...],
         table: SignalTable,
-        ledger: Ledger,
+        ledger: BudgetLedger,
         link_type: Callable[[], str] = network_type,
         install_when: tuple[str, ...] = (),
         job_signals: Sequence[str] = ("*",),

@@ -20,7 +20,7 @@ from hetertrain_core.base.errors import LedgerError, PrivacyError, StoreError
 from hetertrain_core.base.reasons import Code, Coded, opted_out
 from hetertrain_core.privacy.accounting import DELTA, compose, epsilon_of, mu_of, plain_epsilon
 from hetertrain_core.privacy.masking import make_report
-from hetertrain_core.privacy.plan import Plan, Scope, read_plan
+from hetertrain_core.privacy.plan import PrivacyPlan, Scope, read_plan
 from hetertrain_core.privacy.records import Record
 from hetertrain_core.privacy.reports import Report
 from hetertrain_core.storage.counts import CLOCK_SET
@@ -108,7 +108,7 @@ class PrivacyBudget:
         self._store, self._node, self._rules = store, node, rules or PrivacyRules()
         self._wall_seconds = wall_seconds
 
-    def refusal(self, plan: Plan, scope: Scope) -> str:
+    def refusal(self, plan: PrivacyPlan, scope: Scope) -> str:
         """Say why no report may leave under a plan; empty: the pending or the next one may.
 
         ``scope`` is what the vehicle itself would compute the report from. Ask before reading any
@@ -122,7 +122,7 @@ class PrivacyBudget:
         except StoreError:
             return "its privacy ledger cannot be read: see hetertrain vehicle inspect"
 
-    def report(self, plan: Plan, scope: Scope, values: ArrayLike) -> Report:
+    def report(self, plan: PrivacyPlan, scope: Scope, values: ArrayLike) -> Report:
         """Charge and return the next report, of ``values`` with shape ``(size,)``.
 
         Until ``settle``, this returns the same report again and ignores ``values``.
@@ -156,7 +156,7 @@ class PrivacyBudget:
             self._commit(accounts, encoded)
             return report
 
-    def pending(self) -> list[tuple[Plan, Report]]:
+    def pending(self) -> list[tuple[PrivacyPlan, Report]]:
         """Return the reports that are not settled and that the owner's rules still let leave."""
         found = []
         with self._store.locked():
@@ -247,7 +247,7 @@ class PrivacyBudget:
             ],
         }
 
-    def _refusal(self, accounts: dict[str, Account], plan: Plan, scope: Scope) -> str:
+    def _refusal(self, accounts: dict[str, Account], plan: PrivacyPlan, scope: Scope) -> str:
         rules, terms, account = self._rules, plan.terms, accounts.get(plan.digest)
         if rules.fingerprint not in (None, plan.fingerprint):
             return opted_out(
@@ -275,7 +275,7 @@ class PrivacyBudget:
                 return opted_out(f"{allows}; this report would bring it to {epsilon:.4g}{remedy}")
         return ""
 
-    def _pending(self, accounts: dict[str, Account], plan: Plan) -> Report | None:
+    def _pending(self, accounts: dict[str, Account], plan: PrivacyPlan) -> Report | None:
         """Return a plan's pending report. A damaged one is dropped: its charge is intact."""
         account = accounts.get(plan.digest)
         if account is None or not account.pending_part:

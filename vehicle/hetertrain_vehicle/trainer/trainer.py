@@ -74,12 +74,12 @@ from hetertrain_vehicle.trainer.bad_batches.skipping import Skipping
 from hetertrain_vehicle.trainer.batch_norm.measuring import BatchNorms
 from hetertrain_vehicle.trainer.changes import Changes
 from hetertrain_vehicle.trainer.classes.offset import ClassOffset
-from hetertrain_vehicle.trainer.data.batches import Batches, Position
+from hetertrain_vehicle.trainer.data.batches import Batches, ReadPosition
 from hetertrain_vehicle.trainer.declared_state import DeclaredState
 from hetertrain_vehicle.trainer.modes import Modes
 from hetertrain_vehicle.trainer.optimizer.accelerate_state import AccelerateState
 from hetertrain_vehicle.trainer.optimizer.master_weights import MasterWeights, optimizers_of
-from hetertrain_vehicle.trainer.optimizer.schedules import Progress, Schedules
+from hetertrain_vehicle.trainer.optimizer.schedules import Schedules, TrainingProgress
 from hetertrain_vehicle.trainer.optimizer.second_moment import SharedMoment
 from hetertrain_vehicle.trainer.own_buffers import OwnBuffers
 from hetertrain_vehicle.trainer.trainer_state import TrainerState
@@ -139,7 +139,7 @@ class Trainer:
     _accelerate: AccelerateState = field(init=False, default_factory=AccelerateState)
     _is_loaded: bool = field(init=False, default=False)
     _total_steps: int = field(init=False, default=0)
-    _before_extra: Progress | None = field(init=False, default=None)
+    _before_extra: TrainingProgress | None = field(init=False, default=None)
     """Where the schedules stood before a long turn's extra steps; None outside these steps."""
     _run_id: str = field(init=False, default="")
     _rounding: Vector | None = None
@@ -213,24 +213,24 @@ class Trainer:
         return self._data.source
 
     @property
-    def position(self) -> Position:
+    def position(self) -> ReadPosition:
         """How far it has read its data; may be set before the first step."""
         return self._data.position
 
     @position.setter
-    def position(self, position: Position) -> None:
+    def position(self, position: ReadPosition) -> None:
         self._data.position = position
 
     @property
-    def progress(self) -> Progress:
+    def progress(self) -> TrainingProgress:
         """How far the node has trained in this job, with its schedules and declared state."""
         if self._before_extra is not None:
             return self._before_extra
         schedulers, declared = self.schedules.state, self.declared.save()
-        return Progress(self._total_steps, self._run_id, self.version, schedulers, declared)
+        return TrainingProgress(self._total_steps, self._run_id, self.version, schedulers, declared)
 
     @progress.setter
-    def progress(self, progress: Progress) -> None:
+    def progress(self, progress: TrainingProgress) -> None:
         self._total_steps, self.schedules.state = progress.steps, progress.schedulers
         self._run_id, self.version, self._before_extra = progress.run_id, progress.version, None
         self.declared.load(progress.declared)
@@ -238,7 +238,7 @@ class Trainer:
     @property
     def rate_collapsed_after(self) -> int:
         """``progress.rate_collapsed_after``, without the cost of a snapshot of declared state."""
-        progress = self._before_extra or Progress(schedulers=self.schedules.state)
+        progress = self._before_extra or TrainingProgress(schedulers=self.schedules.state)
         return progress.rate_collapsed_after
 
     @property
@@ -261,7 +261,7 @@ class Trainer:
             self.progress = self._before_extra
         version, is_other_run = max(command.version, 0), command.run_id != self._run_id
         if is_other_run and not self.progress.applies_to(command.run_id, version):
-            self.progress = Progress()
+            self.progress = TrainingProgress()
         if command.is_resumed:
             self.schedules.restart_spent()
         self._run_id, self.version = command.run_id, version

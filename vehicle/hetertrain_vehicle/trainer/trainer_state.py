@@ -29,9 +29,9 @@ from hetertrain_core.learning.layout import Array, matches
 from hetertrain_core.storage.files import write_whole
 from hetertrain_core.storage.notes import seal, unseal
 from hetertrain_core.storage.vector_file import SAVE_SECONDS
-from hetertrain_core.storage.writer import Job, WriterThreads, nothing
-from hetertrain_vehicle.trainer.data.batches import Position
-from hetertrain_vehicle.trainer.optimizer.schedules import Progress, SchedulerState
+from hetertrain_core.storage.writer import DiskJob, WriterThreads, nothing
+from hetertrain_vehicle.trainer.data.batches import ReadPosition
+from hetertrain_vehicle.trainer.optimizer.schedules import SchedulerState, TrainingProgress
 from hetertrain_vehicle.trainer.own_buffers import loss_weights
 
 STARTS, PERSONAL, POSITION = "starts", "personal.npz", "position.json"
@@ -52,7 +52,7 @@ class TrainerState:
         self._writers: dict[str, WriterThreads] = {}
         self._writing: set[str] = set()
         """The files that are on their way to the disk. Only a last save may queue behind one."""
-        self._position, self._steps, self._loaded_steps = Position(), 0, 0
+        self._position, self._steps, self._loaded_steps = ReadPosition(), 0, 0
         self._due: dict[str, tuple[float, float]] = {}
         """For each file, the time of its next write and the pause after that."""
         self._save_at = time.monotonic() + SAVE_SECONDS
@@ -107,46 +107,46 @@ class TrainerState:
             self._write(PERSONAL, content.getbuffer(), "personal_tensors_not_kept")
         return True
 
-    def load_position(self, stamp: str) -> Position:
+    def load_position(self, stamp: str) -> ReadPosition:
         """Return how far the data was read; ``stamp`` names its present files."""
         if self._folder is None:
-            return Position()
+            return ReadPosition()
         try:
             batches, marks, saved_stamp = json.loads((self._folder / POSITION).read_bytes())
-            position = Position(min(max(int(batches), 0), sys.maxsize), tuple(map(int, marks)))
+            position = ReadPosition(min(max(int(batches), 0), sys.maxsize), tuple(map(int, marks)))
         except FileNotFoundError:
-            return Position()
+            return ReadPosition()
         except (OSError, ValueError, TypeError, OverflowError) as error:
             get_logger().warning("position_unusable", error=repr(error))
-            return Position()
+            return ReadPosition()
         self._position = position if saved_stamp == stamp else position.in_other_data()
         return self._position
 
-    def save_position(self, position: Position, stamp: str, *, is_last: bool = False) -> None:
+    def save_position(self, position: ReadPosition, stamp: str, *, is_last: bool = False) -> None:
         """Write the position if it has moved, and that is due."""
         if position != self._position and self._is_due(POSITION, is_last=is_last):
             self._position = position
             text = json.dumps([position.batches, position.marks, stamp])
             self._write(POSITION, text.encode(), "position_not_kept")
 
-    def load_progress(self) -> Progress:
+    def load_progress(self) -> TrainingProgress:
         """Return how far earlier trainers have come in this job."""
         if self._folder is None:
-            return Progress()
+            return TrainingProgress()
         try:
             text = unseal(json.loads((self._folder / SCHEDULE).read_bytes()))
             plain = json.loads(text or "")
             states = {name: SchedulerState(**each) for name, each in plain["schedulers"].items()}
-            progress = Progress(**plain | {"schedulers": states})
+            progress = TrainingProgress(**plain | {"schedulers": states})
         except FileNotFoundError:
-            return Progress()
+            return TrainingProgress()
         except (OSError, ValueError, TypeError, LookupError, AttributeError) as error:
             get_logger().warning("schedule_unusable", error=repr(error))
-            return Progress()
+            return TrainingProgress()
         self._steps = self._loaded_steps = progress.steps
         return replace(progress, declared=_read_declared(self._folder / DECLARED, progress))
 
-    def save_progress(self, progress: Progress, *, is_last: bool = False) -> None:
+    def save_progress(self, progress: TrainingProgress, *, is_last: bool = False) -> None:
         """Write the progress if there were steps, and that is due."""
         if progress.steps != self._steps and self._is_due(SCHEDULE, is_last=is_last):
             self._steps = progress.steps
@@ -156,7 +156,7 @@ class TrainerState:
         if progress.declared and progress.steps != self._loaded_steps:
             self._save_declared(progress, is_last=is_last)
 
-    def _save_declared(self, progress: Progress, *, is_last: bool) -> None:
+    def _save_declared(self, progress: TrainingProgress, *, is_last: bool) -> None:
         pause = len(progress.declared) // SAVE_BYTES_PER_SECOND
         # Even a large state is saved once on each trip.
         due_at = self._declared_at + (pause if self._declared_crc else min(pause, SAVE_SECONDS))
@@ -197,16 +197,16 @@ class TrainerState:
         if name not in self._writers:
             self._writers[name] = WriterThreads(lambda _done: self._writing.discard(name))
         self._writing.add(name)
-        self._writers[name].run(Job("file", write, nothing, time.monotonic()))
+        self._writers[name].run(DiskJob("file", write, nothing, time.monotonic()))
 
 
-def _read_declared(path: Path, progress: Progress) -> bytes:
+def _read_declared(path: Path, progress: TrainingProgress) -> bytes:
     """Return the saved snapshot if it is whole and from the same training, or else nothing."""
     try:
         run_id, version, crc, snapshot = msgpack.unpackb(path.read_bytes())
         if zlib.crc32(snapshot) != crc:
             raise ValueError("the checksum is wrong")
-        saved = Progress(run_id=run_id, version=version)
+        saved = TrainingProgress(run_id=run_id, version=version)
         return snapshot if saved.applies_to(progress.run_id, progress.version) else b""
     except FileNotFoundError:
         return b""

@@ -14,7 +14,7 @@ from math import inf
 from hetertrain_core.base.retry import RetryDelay
 from hetertrain_core.learning.policy import HOLD_SECONDS, SyncPolicy
 from hetertrain_core.learning.recipe import RECIPE, Recipe
-from hetertrain_core.protocol.messages import Outcome, Verdict
+from hetertrain_core.protocol.messages import UpdateOutcome, Verdict
 from hetertrain_vehicle.worker.unmerged import Unmerged
 
 SLICE_SECONDS = 0.25
@@ -120,7 +120,7 @@ class Cadence:
     def on_verdict(self, verdict: Verdict, policy: SyncPolicy, now: float) -> None:
         """Block updates after a rejection, until another model arrives."""
         self._store_delay.reset()
-        if verdict.outcome is Outcome.REJECTED and self._has_sent:
+        if verdict.outcome is UpdateOutcome.REJECTED and self._has_sent:
             # Each refusal damps the work again, which a long download must not cause twice. But the
             # version that a stepwise node holds for may be waiting for this node's update.
             self._refused_until = now + (0.0 if policy.hold_after_update else HOLD_SECONDS)

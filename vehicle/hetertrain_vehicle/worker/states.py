@@ -1,6 +1,6 @@
 """A worker's two state machines, with their legal transitions as data.
 
-``State`` follows the job's versions and synchronisations, and the heartbeat shows it::
+``WorkerState`` follows the job's versions and synchronisations, and the heartbeat shows it::
 
     JOINING --model--> TRAINING --update sent, and the policy holds--> HOLDING
                         |    ^                                          |   ^
@@ -24,7 +24,7 @@ from collections.abc import Mapping
 from enum import Enum, StrEnum, auto
 
 
-class State(StrEnum):
+class WorkerState(StrEnum):
     """What a worker is doing."""
 
     JOINING = "joining"
@@ -49,7 +49,7 @@ class Duty(Enum):
     """It rests, and keeps stale work until the next invitation brings a newer base."""
 
 
-class Cause(Enum):
+class TransitionCause(Enum):
     """Why a worker's state or duty changes."""
 
     MODEL = auto()
@@ -68,31 +68,38 @@ class Cause(Enum):
     REFUSED_AS_STALE = auto()
 
 
-_INVITATIONS = {Cause.INVITED: Duty.PACED, Cause.INVITED_TO_TURN: Duty.TURN}
-_REFUSALS = {Cause.REFUSED: Duty.RESTING, Cause.REFUSED_AS_STALE: Duty.LATE}
-TRANSITIONS: Mapping[State | Duty, Mapping[Cause, State | Duty]] = {
-    State.JOINING: {Cause.MODEL: State.TRAINING},
-    State.TRAINING: {Cause.SYNC: State.FLUSHING, Cause.HOLD: State.HOLDING},
-    State.FLUSHING: {
-        Cause.SYNC: State.FLUSHING,
-        Cause.FLUSHED: State.TRAINING,
-        Cause.HOLD: State.HOLDING,
-        Cause.DEADLINE: State.TRAINING,
+_INVITATIONS = {TransitionCause.INVITED: Duty.PACED, TransitionCause.INVITED_TO_TURN: Duty.TURN}
+_REFUSALS = {TransitionCause.REFUSED: Duty.RESTING, TransitionCause.REFUSED_AS_STALE: Duty.LATE}
+TRANSITIONS: Mapping[WorkerState | Duty, Mapping[TransitionCause, WorkerState | Duty]] = {
+    WorkerState.JOINING: {TransitionCause.MODEL: WorkerState.TRAINING},
+    WorkerState.TRAINING: {
+        TransitionCause.SYNC: WorkerState.FLUSHING,
+        TransitionCause.HOLD: WorkerState.HOLDING,
     },
-    State.HOLDING: {
-        Cause.SYNC: State.FLUSHING,
-        Cause.MODEL: State.TRAINING,
-        Cause.UPDATE_RETURNED: State.TRAINING,
-        Cause.DEADLINE: State.TRAINING,
+    WorkerState.FLUSHING: {
+        TransitionCause.SYNC: WorkerState.FLUSHING,
+        TransitionCause.FLUSHED: WorkerState.TRAINING,
+        TransitionCause.HOLD: WorkerState.HOLDING,
+        TransitionCause.DEADLINE: WorkerState.TRAINING,
     },
-    Duty.PACED: {**_INVITATIONS, Cause.DISMISSED: Duty.RESTING},
-    Duty.TURN: {**_INVITATIONS, Cause.DISMISSED: Duty.RESTING, Cause.TURN_OVER: Duty.RESTING},
-    Duty.RESTING: {**_INVITATIONS, **_REFUSALS, Cause.DISMISSED: Duty.RESTING},
-    Duty.LATE: {**_INVITATIONS, **_REFUSALS, Cause.DISMISSED: Duty.LATE},
+    WorkerState.HOLDING: {
+        TransitionCause.SYNC: WorkerState.FLUSHING,
+        TransitionCause.MODEL: WorkerState.TRAINING,
+        TransitionCause.UPDATE_RETURNED: WorkerState.TRAINING,
+        TransitionCause.DEADLINE: WorkerState.TRAINING,
+    },
+    Duty.PACED: {**_INVITATIONS, TransitionCause.DISMISSED: Duty.RESTING},
+    Duty.TURN: {
+        **_INVITATIONS,
+        TransitionCause.DISMISSED: Duty.RESTING,
+        TransitionCause.TURN_OVER: Duty.RESTING,
+    },
+    Duty.RESTING: {**_INVITATIONS, **_REFUSALS, TransitionCause.DISMISSED: Duty.RESTING},
+    Duty.LATE: {**_INVITATIONS, **_REFUSALS, TransitionCause.DISMISSED: Duty.LATE},
 }
 
 
-def after[S: (State, Duty)](state: S, cause: Cause) -> S:
+def after[S: (WorkerState, Duty)](state: S, cause: TransitionCause) -> S:
     """Return the state or duty that follows. An unlisted transition is a programming error."""
     following = TRANSITIONS[state].get(cause)
     assert isinstance(following, type(state)), f"{cause.name} is illegal in {state.name}"

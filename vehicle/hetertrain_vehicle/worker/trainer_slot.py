@@ -16,7 +16,7 @@ from enum import Enum, auto
 from hetertrain_core.protocol.messages import TrainCommand
 
 
-class Presence(Enum):
+class TrainerPresence(Enum):
     """Whether there is a trainer that takes orders."""
 
     LOADING = auto()
@@ -39,7 +39,7 @@ class Activity(Enum):
 class TrainerSlot:
     """The place of one vehicle's trainers, which follow each other."""
 
-    presence: Presence = Presence.READY
+    presence: TrainerPresence = TrainerPresence.READY
     activity: Activity = Activity.IDLE
     has_open_order: bool = False
     """While this is set, the local vector belongs to the trainer, and the worker only waits."""
@@ -53,7 +53,7 @@ class TrainerSlot:
     @property
     def is_free(self) -> bool:
         """Whether the trainer can take an order now."""
-        return self.presence is Presence.READY and self.activity is Activity.IDLE
+        return self.presence is TrainerPresence.READY and self.activity is Activity.IDLE
 
     def open_command(self) -> None:
         """Note that the worker has ordered training."""
@@ -76,9 +76,9 @@ class TrainerSlot:
 
     def on_ready(self) -> None:
         """Note that a new trainer has loaded. It knows nothing of earlier orders."""
-        self.presence, self.activity, self.waiting = Presence.READY, Activity.IDLE, None
+        self.presence, self.activity, self.waiting = TrainerPresence.READY, Activity.IDLE, None
         self.close_command()
 
     def on_failure(self) -> None:
         """Note that the trainer is gone, and will not report."""
-        self.presence, self.activity = Presence.FAILED, Activity.IDLE
+        self.presence, self.activity = TrainerPresence.FAILED, Activity.IDLE

@@ -21,7 +21,7 @@ from hetertrain_vehicle.worker.local_model import LocalModel
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class UnsentProgress:
     """A copy of a node's unsent work, as it is saved for the next start."""
 
     delta: Vector
@@ -63,7 +63,7 @@ class UnsentWork:
         """Count from zero, because the work was sent or discarded."""
         self.steps, self.seconds, self.has_earlier = 0, 0.0, False
 
-    def restore(self, progress: Progress) -> None:
+    def restore(self, progress: UnsentProgress) -> None:
         """Add the work that was saved before the last stop."""
         self.local.learn(codec.Decoded(progress.delta.size, progress.delta))
         self.integers, self._learnt_on = progress.integers, progress.version

@@ -29,7 +29,6 @@ from hetertrain_core.learning.recipe import RECIPE, Recipe
 from hetertrain_core.learning.tiers import Tier
 from hetertrain_core.protocol.events import Tick, Waiting
 from hetertrain_core.protocol.messages import (
-    Outcome,
     Pull,
     Reason,
     Receipt,
@@ -37,6 +36,7 @@ from hetertrain_core.protocol.messages import (
     TrainCommand,
     Trained,
     Update,
+    UpdateOutcome,
     Verdict,
 )
 from hetertrain_core.protocol.model import Model, plain_integers
@@ -45,11 +45,11 @@ from hetertrain_vehicle.worker.class_share import ClassShare
 from hetertrain_vehicle.worker.extras import NO_EXTRAS, Extras
 from hetertrain_vehicle.worker.large_values import LargeValues
 from hetertrain_vehicle.worker.local_model import LocalModel
-from hetertrain_vehicle.worker.states import Cause, Duty, State, after
+from hetertrain_vehicle.worker.states import Duty, TransitionCause, WorkerState, after
 from hetertrain_vehicle.worker.trainer_slot import TrainerSlot
 from hetertrain_vehicle.worker.turn import Invited, Turn
 from hetertrain_vehicle.worker.unmerged import Unmerged
-from hetertrain_vehicle.worker.unsent_work import Progress, UnsentWork
+from hetertrain_vehicle.worker.unsent_work import UnsentProgress, UnsentWork
 
 DRAFT_VALUES_PER_SECOND = 200_000
 """A draft costs as much CPU time and flash as an update, so a large model has few."""
@@ -77,7 +77,7 @@ Event = Model | Trained | TrainerReplaced | Verdict | NotStored | Notice | Tick
 
 
 @dataclass(frozen=True, slots=True)
-class Draft:
+class ProgressDraft:
     """How a node saves its unsent progress while the next update is not due yet."""
 
     seconds: float
@@ -112,7 +112,7 @@ class Worker:
     next_seq: int
     in_flight: Update | None = None
     """It waits for its verdict; progress gathers in ``local - reference`` meanwhile."""
-    state: State = State.JOINING
+    state: WorkerState = WorkerState.JOINING
     version: int = -1
     run_id: str = ""
     num_updates: int = 0
@@ -205,12 +205,12 @@ class Worker:
         rate = self.tier.rate_bits_per_second
         return Pace(self.policy, self.policy.period_seconds(rate, self.local.size, self.recipe))
 
-    def _change_state(self, cause: Cause) -> None:
+    def _change_state(self, cause: TransitionCause) -> None:
         self.state = after(self.state, cause)
-        if self.state is State.TRAINING:
+        if self.state is WorkerState.TRAINING:
             self._sync = self._hold_until = None
 
-    def _change_duty(self, cause: Cause) -> None:
+    def _change_duty(self, cause: TransitionCause) -> None:
         self.duty = after(self.duty, cause)
 
     def _sits_out(self, sync: Sync) -> bool:
@@ -223,18 +223,22 @@ class Worker:
         match notice:
             case Receipt():
                 self.unmerged.on_receipt(notice, now)
-            case Sync() if self.state is not State.JOINING:
-                self._change_state(Cause.SYNC)
+            case Sync() if self.state is not WorkerState.JOINING:
+                self._change_state(TransitionCause.SYNC)
                 self._sync = notice.sync
                 self._hold_until = now + min(notice.deadline_seconds, HOLD_SECONDS)
             case Pull():
                 self.cadence.is_pulled = True
             case Dismissed():
-                self._change_duty(Cause.DISMISSED)
+                self._change_duty(TransitionCause.DISMISSED)
             case Invited():
                 if self.is_dismissed and not self.work.steps:
                     self.cadence.begin_period(now)
-                self._change_duty(Cause.INVITED if notice.steps is None else Cause.INVITED_TO_TURN)
+                self._change_duty(
+                    TransitionCause.INVITED
+                    if notice.steps is None
+                    else TransitionCause.INVITED_TO_TURN
+                )
                 self.turn.begin(notice)
 
     def _note_model(self, model: Model) -> None:
@@ -252,7 +256,7 @@ class Worker:
         """Whether it rests with steps that are in no update."""
         return self.is_dismissed and not self.slot.has_open_order and self.work.steps > 0
 
-    def unsent(self) -> Progress | None:
+    def unsent(self) -> UnsentProgress | None:
         """Return what is in no update, the residual included; None: there is nothing. Not while the
         trainer is at work.
         """
@@ -261,12 +265,14 @@ class Worker:
         delta = self.local.unsent(self.turn.share())
         if not self.work.steps and not delta.any():
             return None
-        return Progress(delta, self.work.integers, self.work.steps, self.examples, self.version)
+        return UnsentProgress(
+            delta, self.work.integers, self.work.steps, self.examples, self.version
+        )
 
-    def draft(self, now: float) -> Draft | None:
+    def draft(self, now: float) -> ProgressDraft | None:
         """Return how to save the unsent progress; None unless a long period or turn holds it."""
         if self.turn.is_long and self.work.seconds >= TURN_DRAFT_SECONDS:
-            return Draft(self.work.seconds, self.recipe.compression.tolerance_min)
+            return ProgressDraft(self.work.seconds, self.recipe.compression.tolerance_min)
         is_paced = self.in_flight is None and self.duty is Duty.PACED
         if self.policy.stretch == 1 or not is_paced or not self.work.steps:
             return None
@@ -277,9 +283,9 @@ class Worker:
         waited = now - self.cadence.period_began_at
         if waited < seconds or seconds >= self._pace.period_seconds:
             return None
-        return Draft(seconds, policy.tolerance(waited, recipe=self.recipe))
+        return ProgressDraft(seconds, policy.tolerance(waited, recipe=self.recipe))
 
-    def restore(self, progress: Progress) -> None:
+    def restore(self, progress: UnsentProgress) -> None:
         """Add the work that was saved before the last stop. Call this before the first model."""
         assert self.version == -1, "only a worker without a model begins with progress"
         self.work.restore(progress)
@@ -290,11 +296,11 @@ class Worker:
         if self.is_dismissed:
             return True
         is_pulled = self.cadence.is_pulled and self.duty is Duty.PACED
-        is_asked = self.state is State.FLUSHING or (
+        is_asked = self.state is WorkerState.FLUSHING or (
             is_pulled and now >= self.cadence.ready_at(self._pace)
         )
         can_answer = is_asked and self.in_flight is None
-        must_hold = self.state is State.FLUSHING and self.policy.hold_at_sync
+        must_hold = self.state is WorkerState.FLUSHING and self.policy.hold_at_sync
         return self._pending is not None or can_answer or must_hold or self._is_due(now)
 
     def _handle_progress(self, report: Trained) -> None:
@@ -314,7 +320,7 @@ class Worker:
         self.cadence.step_seconds = report.seconds / report.steps
         self.turn.add(report)
         if self.duty is Duty.TURN and self.turn.is_over(self.examples):
-            self._change_duty(Cause.TURN_OVER)
+            self._change_duty(TransitionCause.TURN_OVER)
 
     def keep_nothing_refused(self) -> None:
         """Let the update in flight not return if it is refused: another aggregator, to which it was
@@ -331,7 +337,7 @@ class Worker:
         self._large.on_verdict(verdict)
         if verdict.is_refusal:
             self._end_hold_for_update()
-        returns = verdict.outcome is Outcome.REJECTED and verdict.reason != Reason.RUN_ID
+        returns = verdict.outcome is UpdateOutcome.REJECTED and verdict.reason != Reason.RUN_ID
         if returns and update is not None and update.payload:
             if update.saved_on is not None:
                 self._saved_on = update.saved_on
@@ -340,7 +346,9 @@ class Worker:
             is_stale = verdict.reason == Reason.LAG
             self.work.take_refused(update, self.version, self.policy.max_lag, is_stale=is_stale)
             if self.is_dismissed:
-                self._change_duty(Cause.REFUSED_AS_STALE if is_stale else Cause.REFUSED)
+                self._change_duty(
+                    TransitionCause.REFUSED_AS_STALE if is_stale else TransitionCause.REFUSED
+                )
 
     def _undo_update(self, now: float) -> None:
         """Undo the update that was just made, and wait before making the next."""
@@ -355,32 +363,34 @@ class Worker:
 
     def _end_hold_for_update(self) -> None:
         """Train on after an update has failed, because the awaited version still needs one."""
-        if self.state is State.HOLDING and self._sync is None:
-            self._change_state(Cause.UPDATE_RETURNED)
+        if self.state is WorkerState.HOLDING and self._sync is None:
+            self._change_state(TransitionCause.UPDATE_RETURNED)
 
     def _at_boundary(self, now: float) -> Ready:
         """Decide what to do between two steps: first publish, then rebase, then train or wait."""
-        if self.state is State.JOINING and self._pending is None:
+        if self.state is WorkerState.JOINING and self._pending is None:
             return Ready()
         if self.turn.is_long and self.duty is not Duty.TURN:
             self.turn.end_long()
             self._must_restart = True
         publish: Update | None = None
         flushed: int | None = None
-        if self.state is State.FLUSHING and self.in_flight is None:
+        if self.state is WorkerState.FLUSHING and self.in_flight is None:
             publish = self._publish(now, self._sync)
             flushed = self._sync if publish is None else None
-            self._change_state(Cause.HOLD if self.policy.hold_at_sync else Cause.FLUSHED)
-        elif self.state is State.TRAINING and self._is_due(now):
+            self._change_state(
+                TransitionCause.HOLD if self.policy.hold_at_sync else TransitionCause.FLUSHED
+            )
+        elif self.state is WorkerState.TRAINING and self._is_due(now):
             publish = self._publish(now, None)
             if self.policy.hold_after_update:
-                self._change_state(Cause.HOLD)
+                self._change_state(TransitionCause.HOLD)
                 self._hold_until = now + HOLD_SECONDS
         self._rebase(now)
         if self._hold_until is not None and now >= self._hold_until:
-            self._change_state(Cause.DEADLINE)
-        trains_on = self.state is State.FLUSHING and not self.policy.hold_at_sync
-        if self._pauses or (self.state is not State.TRAINING and not trains_on):
+            self._change_state(TransitionCause.DEADLINE)
+        trains_on = self.state is WorkerState.FLUSHING and not self.policy.hold_at_sync
+        if self._pauses or (self.state is not WorkerState.TRAINING and not trains_on):
             retry_at = self.cadence.blocked_until
             wake_at = self._hold_until or (retry_at if now < retry_at else None)
             return Ready(publish, flushed, wake_at=wake_at)
@@ -420,15 +430,15 @@ class Worker:
         self._is_fresh = self._is_fresh or model.sync is not None
         if self._parameters != model.config.policy.parameters:
             self._parameters = model.config.policy.parameters
-            self._is_untried = self.state is not State.JOINING
+            self._is_untried = self.state is not WorkerState.JOINING
             self._is_fresh = self._is_fresh or self._is_untried
-        if self.state is State.JOINING and not self.work.steps:
+        if self.state is WorkerState.JOINING and not self.work.steps:
             # The first update spans a period, as all others do: one of a single step would show the
             # fleet a norm that is usual for nobody. Progress of an earlier life goes at once.
             self.cadence.period_began_at = now
-        ends_hold = self.state is State.HOLDING and self._sync in (None, model.sync)
-        if self.state is State.JOINING or ends_hold:
-            self._change_state(Cause.MODEL)
+        ends_hold = self.state is WorkerState.HOLDING and self._sync in (None, model.sync)
+        if self.state is WorkerState.JOINING or ends_hold:
+            self._change_state(TransitionCause.MODEL)
 
     def _is_due(self, now: float) -> bool:
         if self.in_flight is not None or not self._may_publish(now):
@@ -559,19 +569,19 @@ class Worker:
     def waiting_for(self) -> Waiting:
         """Say what the node does or waits for, for people and programs."""
         match self.state:
-            case State.JOINING:
+            case WorkerState.JOINING:
                 return Waiting("model", "the first model")
-            case State.TRAINING if self.is_dismissed:
+            case WorkerState.TRAINING if self.is_dismissed:
                 return Waiting("model", "the newest version")
-            case State.TRAINING if self._pauses and self.policy.clock_bound is not None:
+            case WorkerState.TRAINING if self._pauses and self.policy.clock_bound is not None:
                 return Waiting("slowest", "the slowest vehicle of its cell")
-            case State.TRAINING if self._pauses:
+            case WorkerState.TRAINING if self._pauses:
                 return Waiting("verdict", "its last update to be acknowledged")
-            case State.TRAINING:
+            case WorkerState.TRAINING:
                 return Waiting("nothing", f"trains on version {self.version}")
-            case State.FLUSHING:
+            case WorkerState.FLUSHING:
                 return Waiting("flush", f"the upload of its progress for sync {self._sync}")
-            case State.HOLDING if self._sync is not None:
+            case WorkerState.HOLDING if self._sync is not None:
                 return Waiting("sync", f"the model of sync {self._sync}")
             case _:
                 return Waiting("version", f"the version after {self.version}")

@@ -24,10 +24,10 @@ from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_core.base.errors import TrainError
 from hetertrain_core.learning.recipe import RECIPE
 from hetertrain_core.protocol.model import Checkpoint
-from hetertrain_lab.baselines.choice import Candidate
+from hetertrain_lab.baselines.choice import ValidatedModel
 from hetertrain_lab.baselines.pooled import train_pooled
 from hetertrain_lab.baselines.tuning import scaled_rate
-from hetertrain_lab.baselines.turns import Settings, plan_turns, train_in_turns
+from hetertrain_lab.baselines.turns import BaselineSettings, plan_turns, train_in_turns
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
@@ -87,7 +87,7 @@ class Sides:
         }
         return self.records.curve(self._name("pooled"), terms, total, make)
 
-    def server(self, method: str, settings: Settings, turn_steps: int, steps: int) -> Curve:
+    def server(self, method: str, settings: BaselineSettings, turn_steps: int, steps: int) -> Curve:
         """Train with the baseline server for so many ``steps`` of all cars. The ``local_rate`` of
         the settings is a factor on the task's learning rate.
         """
@@ -162,7 +162,7 @@ class Sides:
                 note()
         return curve
 
-    def _scored(self, chosen: Mapping[int, Candidate]) -> Curve:
+    def _scored(self, chosen: Mapping[int, ValidatedModel]) -> Curve:
         models = {each.model.version: each.model for each in chosen.values()}
         errors = {version: self._errors(model) for version, model in models.items()}
         return [{"steps": steps} | errors[each.model.version] for steps, each in chosen.items()]

@@ -13,10 +13,10 @@ from hetertrain_bench.learning.federation.sides import Sides, at_steps
 from hetertrain_core.evaluation.evaluation import Headline, Result
 from hetertrain_core.protocol.topics import CLOUD_CELL
 from hetertrain_lab.baselines.tuning import tune
-from hetertrain_lab.baselines.turns import FEDADAM, FEDAVG, Settings
+from hetertrain_lab.baselines.turns import FEDADAM, FEDAVG, BaselineSettings
 
 SEED = 900
-FIRST_FEDAVG = Settings(server_rate=1, local_rate=1, size=3, memory=3)
+FIRST_FEDAVG = BaselineSettings(server_rate=1, local_rate=1, size=3, memory=3)
 FIRST_FEDADAM = {"server_rate": 0.01, "floor": 0.004}
 """Both are near the winners of the race of large fleets."""
 SEARCHED = {
@@ -35,7 +35,7 @@ class Tuned(NamedTuple):
     turn_steps: int
     """The mean length of our turns during the tuning, which the baseline's turns get."""
     method: str
-    server: Settings
+    server: BaselineSettings
 
     @property
     def columns(self) -> Results:
@@ -63,7 +63,7 @@ def tune_case(case: Case, records: Records) -> Tuned | None:
         return None
     turn_steps = round(fleet["steps"] / max(fleet["turns"], 1))
 
-    def server(method: str, settings: Settings, name: str, factor: float) -> Results | None:
+    def server(method: str, settings: BaselineSettings, name: str, factor: float) -> Results | None:
         curve = sides.server(method, _scaled(settings, name, factor), turn_steps, fleet["steps"])
         return at_steps(curve, fleet["steps"])
 
@@ -78,7 +78,7 @@ def tune_case(case: Case, records: Records) -> Tuned | None:
     return None if lacking else Tuned(pooled_factor, fleet_factor, turn_steps, method, settings)
 
 
-def _scaled(settings: Settings, name: str, factor: float) -> Settings:
+def _scaled(settings: BaselineSettings, name: str, factor: float) -> BaselineSettings:
     value = getattr(settings, name) * factor
     value = max(1, round(value)) if name in ("size", "memory") else round(value, 6)
     if name == "size":  # A larger round keeps the weight of each update.

@@ -14,7 +14,7 @@ import numpy as np
 
 from hetertrain._export import GRAPH
 from hetertrain._inference.graph.interface import Arrays
-from hetertrain._inference.graph.model import ActiveModel, Model
+from hetertrain._inference.graph.model import ActiveModel, GraphModel
 from hetertrain._inference.model_runner import ModelRunner
 from hetertrain._inference.released import CURRENT, MANIFEST
 from hetertrain_bench.harness import Bench, Results, Target, missed
@@ -87,7 +87,7 @@ def measure(folder: Path, seconds: int) -> Results:
     }
 
 
-class _TimedModel(Model):
+class _TimedModel(GraphModel):
     cpu_seconds = 0.0
 
     def _run(self, inputs: Arrays) -> Arrays:

@@ -25,7 +25,7 @@ from hetertrain_bench.learning.month.year_task import (
     error,
     pooled_model,
 )
-from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, Trip
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, IgnitionSpan
 from hetertrain_cloud.store.records.comparison_record import STALE_SECONDS, read_comparison
 from hetertrain_cloud.store.released_file import ReleasedVersions
 from hetertrain_core.protocol.rules.recording import AWAITED
@@ -127,7 +127,9 @@ class YearFleet(SimulatedFleet):
         for day in range(1, year.days + 1):
             self.clock.at(day * DAY_SECONDS - 1, partial(self._end_day, day))
 
-    def _make_vehicle(self, plan: NodePlan, index: int, trips: list[Trip] | None) -> VehicleProcess:
+    def _make_vehicle(
+        self, plan: NodePlan, index: int, trips: list[IgnitionSpan] | None
+    ) -> VehicleProcess:
         self.cars.append(RecordingCar(self, plan, index, trips or ()))
         return self.cars[-1]
 

@@ -24,7 +24,7 @@ from hetertrain_bench.learning.month.year_data import (
 from hetertrain_cloud.forecast.schedule import DAYS_MAX, MONTH_DAYS
 from hetertrain_core.evaluation.evaluation import Headline, Result
 from hetertrain_core.protocol.model import Checkpoint
-from hetertrain_lab.baselines.choice import Candidate
+from hetertrain_lab.baselines.choice import ValidatedModel
 from hetertrain_lab.baselines.pooled import train_pooled
 from hetertrain_lab.baselines.tuning import tune
 from hetertrain_lab.built_in import BuiltInTask
@@ -174,7 +174,7 @@ def pooled_model(year: Year, day: int, steps: int = POOLED_STEPS) -> nn.Module:
     def validate(model: Checkpoint) -> list[Result]:
         return [fleet.on_vehicle(model, judge)]
 
-    def train(factor: float) -> Candidate:
+    def train(factor: float) -> ValidatedModel:
         run = train_pooled(fleet, [node], [steps], rate_factor=factor, validate=validate)
         return run.chosen[steps]
 

@@ -17,7 +17,7 @@ from hetertrain_core.learning.layout import Vector
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.baselines.pooled import train_pooled
 from hetertrain_lab.baselines.server import Server
-from hetertrain_lab.baselines.turns import Baseline, Settings, Turn
+from hetertrain_lab.baselines.turns import Baseline, BaselineSettings, OfferedTurn
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
 
 POOLED_STEPS = 16_000
@@ -33,11 +33,11 @@ def pooled_error(course: Course, steps: int = POOLED_STEPS) -> float:
     return run.chosen[steps].results[0].metrics.get("error", math.nan)
 
 
-def points(course: Course, method: str, settings: Settings) -> Iterator[Point]:
+def points(course: Course, method: str, settings: BaselineSettings) -> Iterator[Point]:
     """Train with a baseline while the caller asks for the next evaluation, and the course lasts."""
     network, average = Perceptron(course), Average()
 
-    def train(turn: Turn, base: Checkpoint) -> Vector:
+    def train(turn: OfferedTurn, base: Checkpoint) -> Vector:
         rows, local = rows_of(course.directory, turn.node).numpy(), base.vector.copy()
         for _ in network.train(local, rows, steps=turn.steps, rate=settings.local_rate):
             pass

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from hetertrain._task import Node
 from hetertrain_bench.fashion import DEBIAN_DIRECTORY
 from hetertrain_bench.learning.race.task import ImagesTask, rows_of
-from hetertrain_lab.baselines.turns import Turn, plan_turns
+from hetertrain_lab.baselines.turns import OfferedTurn, plan_turns
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
 
 EVALUATION_SECONDS = 900
@@ -63,6 +63,6 @@ class Course:
         """Return the cars, with all of their data."""
         return self.scenario().learning.nodes(self.cars, self.seed)
 
-    def turns(self) -> list[Turn]:
+    def turns(self) -> list[OfferedTurn]:
         """Return the baselines' turns, whose length follows from a car's examples alone."""
         return plan_turns(self.scenario(), self.seed, lambda n: len(rows_of(self.directory, n)))

@@ -17,7 +17,7 @@ from hetertrain_bench.learning.race.standings import OURS, figures
 from hetertrain_bench.learning.race.task import RATES, small_images
 from hetertrain_bench.learning.race.tuned import TUNED
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS
-from hetertrain_lab.baselines.turns import Settings
+from hetertrain_lab.baselines.turns import BaselineSettings
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 
 SEEDS = (71, 72, 73)
@@ -25,7 +25,7 @@ DAYS = {30: 8.0, 300: 8.0, 3000: 1.0}
 ONE_SEED_FROM_CARS = 1000
 QUICK_DAYS, QUICK_POOLED_STEPS = {30: 0.5}, 1000
 
-Job = tuple[Course, str, Settings | None, int]
+Job = tuple[Course, str, BaselineSettings | None, int]
 _pooled_error = lru_cache(pooled_error)
 
 
@@ -52,7 +52,7 @@ def plan(bench: Bench) -> list[Job]:
 def measure(
     course: Course,
     side: str = OURS,
-    settings: Settings | None = None,
+    settings: BaselineSettings | None = None,
     pooled_steps: int = POOLED_STEPS,
 ) -> Results:
     """Run one side to the course's end. A baseline has its stored settings by default."""

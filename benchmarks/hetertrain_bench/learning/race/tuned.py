@@ -1,36 +1,36 @@
 """The baselines' winners in ``tuning``. ``bench month --race --tune`` searches for them again."""
 
-from hetertrain_lab.baselines.turns import FEDADAM, FEDAVG, FEDBUFF, Settings
+from hetertrain_lab.baselines.turns import FEDADAM, FEDAVG, FEDBUFF, BaselineSettings
 
-TUNED: dict[tuple[int, str], dict[str, Settings]] = {
+TUNED: dict[tuple[int, str], dict[str, BaselineSettings]] = {
     (30, "adam"): {
-        FEDBUFF: Settings(0.02, 0.002, 2, 4, 0.008),
-        FEDADAM: Settings(0.04, 0.002, 4, 4, 0.008),
-        FEDAVG: Settings(0.5, 0.002, 1, 4, 0),
+        FEDBUFF: BaselineSettings(0.02, 0.002, 2, 4, 0.008),
+        FEDADAM: BaselineSettings(0.04, 0.002, 4, 4, 0.008),
+        FEDAVG: BaselineSettings(0.5, 0.002, 1, 4, 0),
     },
     (30, "sgd"): {
-        FEDBUFF: Settings(0.01, 0.04, 1, 4, 0.004),
-        FEDADAM: Settings(0.01, 0.04, 1, 4, 0.004),
-        FEDAVG: Settings(0.5, 0.04, 1, 4, 0),
+        FEDBUFF: BaselineSettings(0.01, 0.04, 1, 4, 0.004),
+        FEDADAM: BaselineSettings(0.01, 0.04, 1, 4, 0.004),
+        FEDAVG: BaselineSettings(0.5, 0.04, 1, 4, 0),
     },
     (300, "adam"): {
-        FEDBUFF: Settings(0.01, 0.002, 2, 4, 0.004),
-        FEDADAM: Settings(0.01, 0.002, 2, 4, 0.004),
-        FEDAVG: Settings(0.5, 0.002, 2, 2, 0),
+        FEDBUFF: BaselineSettings(0.01, 0.002, 2, 4, 0.004),
+        FEDADAM: BaselineSettings(0.01, 0.002, 2, 4, 0.004),
+        FEDAVG: BaselineSettings(0.5, 0.002, 2, 2, 0),
     },
     (300, "sgd"): {
-        FEDBUFF: Settings(0.01, 0.02, 2, 4, 0.004),
-        FEDADAM: Settings(0.01, 0.02, 2, 4, 0.004),
-        FEDAVG: Settings(1, 0.02, 2, 4, 0),
+        FEDBUFF: BaselineSettings(0.01, 0.02, 2, 4, 0.004),
+        FEDADAM: BaselineSettings(0.01, 0.02, 2, 4, 0.004),
+        FEDAVG: BaselineSettings(1, 0.02, 2, 4, 0),
     },
     (3000, "adam"): {
-        FEDBUFF: Settings(0.005, 0.002, 2, 4, 0.004),
-        FEDADAM: Settings(0.02, 0.002, 4, 4, 0.004),
-        FEDAVG: Settings(1, 0.002, 4, 4, 0),
+        FEDBUFF: BaselineSettings(0.005, 0.002, 2, 4, 0.004),
+        FEDADAM: BaselineSettings(0.02, 0.002, 4, 4, 0.004),
+        FEDAVG: BaselineSettings(1, 0.002, 4, 4, 0),
     },
     (3000, "sgd"): {
-        FEDBUFF: Settings(0.005, 0.04, 2, 8, 0.002),
-        FEDADAM: Settings(0.02, 0.04, 8, 8, 0.002),
-        FEDAVG: Settings(1, 0.04, 8, 2, 0),
+        FEDBUFF: BaselineSettings(0.005, 0.04, 2, 8, 0.002),
+        FEDADAM: BaselineSettings(0.02, 0.04, 8, 8, 0.002),
+        FEDAVG: BaselineSettings(1, 0.04, 8, 2, 0),
     },
 }

@@ -14,7 +14,7 @@ from itertools import product
 from hetertrain_bench.learning.race.baselines import points
 from hetertrain_bench.learning.race.course import Course
 from hetertrain_bench.learning.race.task import RATES
-from hetertrain_lab.baselines.turns import FEDADAM, FEDAVG, FEDBUFF, Settings
+from hetertrain_lab.baselines.turns import FEDADAM, FEDAVG, FEDBUFF, BaselineSettings
 
 SEED = 900
 DAYS = {30: 8.0, 300: 1.4, 3000: 0.345}
@@ -25,19 +25,19 @@ MOVES = (("server_rate",), ("size", "server_rate"), ("local_rate",), ("memory",)
 """The settings that change together. A larger round keeps the weight of each update."""
 
 
-def tune(cars: int, optimizer: str) -> dict[str, Settings]:
+def tune(cars: int, optimizer: str) -> dict[str, BaselineSettings]:
     """Return each method's best settings for a fleet. FedAdam differs from FedBuff only where turns
     overlap, so it starts from that winner, and searches only its round and its server rate.
     """
     course = Course(cars, optimizer, SEED, DAYS[cars])
-    start = Settings(0.01, 2 * RATES[optimizer], FIRST_SIZES[cars], 4, 0.004)
+    start = BaselineSettings(0.01, 2 * RATES[optimizer], FIRST_SIZES[cars], 4, 0.004)
     best = descend(partial(late_error, course, FEDBUFF), start)
     rounds = descend(partial(late_error, course, FEDADAM), best, MOVES[:2])
     plain = descend(partial(late_error, course, FEDAVG), rounds._replace(server_rate=1, floor=0))
     return {FEDBUFF: best, FEDADAM: rounds, FEDAVG: plain}
 
 
-def late_error(course: Course, method: str, settings: Settings) -> float:
+def late_error(course: Course, method: str, settings: BaselineSettings) -> float:
     """Return the mean error over the last third of a run's turns."""
     errors = {point.turns: point.error for point in points(course, method, settings)}
     late = max(errors) * 2 / 3
@@ -45,8 +45,10 @@ def late_error(course: Course, method: str, settings: Settings) -> float:
 
 
 def descend(
-    measure: Callable[[Settings], float], best: Settings, moves: Sequence[tuple[str, ...]] = MOVES
-) -> Settings:
+    measure: Callable[[BaselineSettings], float],
+    best: BaselineSettings,
+    moves: Sequence[tuple[str, ...]] = MOVES,
+) -> BaselineSettings:
     """Return settings whose error no move lowers by the share ``GAIN_MIN``."""
     error, before = cache(measure), None
     while best != before:

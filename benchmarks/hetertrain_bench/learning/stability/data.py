@@ -101,7 +101,7 @@ def emissions() -> DataSet:
     nodes = (Node(id="class", labels={"index": str(i), "of": str(of)}) for i in range(of))
     parts = [driving.training_windows(node) for node in nodes]
 
-    def noisy(*windows: driving.Windows) -> Batch:
+    def noisy(*windows: driving.Examples) -> Batch:
         targets = torch.cat([each.targets for each in windows])[:, None]
         noise = SENSOR_NOISE * torch.randn(targets.shape, generator=rng)
         return torch.cat([each.inputs for each in windows]), targets + noise

@@ -9,7 +9,7 @@ from typing import Any
 from hetertrain_bench.learning.stability.data import SKEW_LABEL
 from hetertrain_bench.learning.stability.run import NEAR_SECONDS, Case
 from hetertrain_bench.learning.stability.tasks import RECIPES, RecipeTask
-from hetertrain_cloud.forecast.schedule import DAY_SECONDS, Schedule
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, UsageSchedule
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
 
 
@@ -33,7 +33,7 @@ class Fleet:
     gateways: int = 0
     round_trip_seconds: float = NEAR_SECONDS
     tasks: tuple[str, ...] = tuple(RECIPES)
-    schedule: Schedule | None = None
+    schedule: UsageSchedule | None = None
     """With an ignition schedule, the vehicles take turns. Without one, they are always on."""
     limits: Limits = Limits()
 
@@ -80,7 +80,7 @@ _TURNS = Fleet(
     (0.5, 2.0),
     8 * DAY_SECONDS,
     round_trip_seconds=1.0,
-    schedule=Schedule(unevenness=3),
+    schedule=UsageSchedule(unevenness=3),
     limits=Limits(task_error=1.03, mean_error=0.88, mean_bytes=1.0),
 )
 FLEETS = {

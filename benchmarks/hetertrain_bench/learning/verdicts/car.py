@@ -19,11 +19,11 @@ from hetertrain_cloud.control.releases.rollout.rollout import hear
 from hetertrain_cloud.control.releases.rollout.rollout_state import Rollout
 from hetertrain_core.releases.canary.disagreement import DisagreementReport
 from hetertrain_core.releases.canary.shadow import PairReport
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.release import Manifest, ReleaseFile
 from hetertrain_core.releases.standing import NO_REASON
 from hetertrain_vehicle.releases import installation
-from hetertrain_vehicle.releases.progress import Inventory, Progress
+from hetertrain_vehicle.releases.progress import DiskContents, ReleaseProgress
 from hetertrain_vehicle.releases.release_states import release_states
 
 OLD, NEW = RELEASES = "old", "new"
@@ -37,7 +37,7 @@ Minute = dict[str, tuple[float, float]]
 class Course(NamedTuple):
     """How the new release fares in one car, unless the cloud rolls it back."""
 
-    records: list[Record]
+    records: list[ReleaseRecord]
     """What the cloud knows, by the minutes driven. The last record is final."""
     contrast: float
     """The truth: the contrast of the two models' long-run means in this car."""
@@ -105,11 +105,11 @@ class Car:
         self._case, self._agent, self._now = case, agent, 0.0
         self._rollouts = {name: rollout_of(case, name) for name in RELEASES}
         self._disk, self._saved, self._order = (
-            Inventory(),
-            Progress().model_dump(),
+            DiskContents(),
+            ReleaseProgress().model_dump(),
             installation.AssignedRelease(),
         )
-        self.records: dict[str, Record] = {}
+        self.records: dict[str, ReleaseRecord] = {}
         self._start()
 
     @property
@@ -129,7 +129,9 @@ class Car:
             job="bench", number=number, version=0, files=files, watch=watch, reports=reports
         )
         self._disk = replace(self._disk, whole={**self._disk.whole, name: manifest})
-        self._order = installation.AssignedRelease(installation.Offer(name, b"", manifest, ()))
+        self._order = installation.AssignedRelease(
+            installation.ReleaseOffer(name, b"", manifest, ())
+        )
         self._start()
 
     def drive(self, values: Minute, disagreements: Iterable[float] = ()) -> None:
@@ -142,7 +144,7 @@ class Car:
             machine.report([own, PairReport(shadow, active, values)] if shadow else [own])
         machine.report(DisagreementReport(shadow, active, each) for each in disagreements)
 
-    def heartbeat(self, *, loses_power: bool = False) -> dict[str, Record]:
+    def heartbeat(self, *, loses_power: bool = False) -> dict[str, ReleaseRecord]:
         """A power cut loses the last minute, unless that has brought a verdict."""
         self._machine.judge()
         may_restart = self._case.trips or self._disk.current == OLD  # Else saving only costs time.
@@ -156,7 +158,7 @@ class Car:
 
     def _start(self) -> None:
         self._machine = installation.Installation(
-            Progress.model_validate(self._saved),
+            ReleaseProgress.model_validate(self._saved),
             allows_shadows=self._agent is Agent.PAIRED,
         )
         self._machine.take(self._order, self._now)

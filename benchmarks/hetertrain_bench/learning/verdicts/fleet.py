@@ -26,7 +26,7 @@ from hetertrain_cloud.control.releases.rollout.rollout_state import Fleet, Rollo
 from hetertrain_cloud.decisions.canary import comparisons
 from hetertrain_cloud.decisions.fleet_comparison import best_evidence
 from hetertrain_cloud.decisions.lifecycle import Phase
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 
 DAYS_MAX = 365
 LARGE_FLEET = 100
@@ -104,9 +104,9 @@ def release(rng: np.random.Generator, pool: Pool, case: Case, size: int) -> Resu
 
 def _roll_out(
     rollout: Rollout, fleet: Fleet, cars: Sequence[Course], schedules: Schedules, depot: Depot
-) -> tuple[Rollout, dict[str, Record], float]:
+) -> tuple[Rollout, dict[str, ReleaseRecord], float]:
     """Return the rollout at its decision, the records then, and the minutes until then."""
-    now, stage, records = 0.0, (-1, -1), dict[str, Record]()
+    now, stage, records = 0.0, (-1, -1), dict[str, ReleaseRecord]()
     driven_before, ends = np.full(len(cars), np.inf), [len(car.records) for car in cars]
     heard, reached = np.zeros(len(cars), int), np.zeros(len(cars), bool)
     is_known = depot.is_outside(len(cars)) | (not depot.is_new)

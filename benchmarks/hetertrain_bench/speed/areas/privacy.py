@@ -26,7 +26,7 @@ from hetertrain_cloud.key_holder.noise import simulated_noise
 from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions
 from hetertrain_core.privacy.learning import step_bound
 from hetertrain_core.privacy.masking import make_report, mask_of
-from hetertrain_core.privacy.plan import LEVELS, Plan
+from hetertrain_core.privacy.plan import LEVELS, PrivacyPlan
 from hetertrain_core.storage.ledger import MemoryLedger
 from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
 from hetertrain_vehicle.trainer.private_step import private_delta
@@ -116,7 +116,7 @@ def _batch(bench: Bench, factor: int) -> tuple[Cost, Cost]:
     return cpu_costs(ours, plain, RUNS)
 
 
-def _plan(holder: KeyHolder, size: int, number: int) -> Plan:
+def _plan(holder: KeyHolder, size: int, number: int) -> PrivacyPlan:
     terms = OPTIONS.terms_for("fleet", size=size, digest="0" * 64, instance=str(number))
     return holder.make_plan(terms)
 

@@ -23,9 +23,9 @@ from hetertrain_cloud.control.releases import releases, verdicts
 from hetertrain_cloud.operator.releases.publishers import Signer
 from hetertrain_core.base.url_paths import url_path
 from hetertrain_core.releases import interface
-from hetertrain_core.releases.fit import Accepted
+from hetertrain_core.releases.fit import DeclaredInterfaces
 from hetertrain_core.releases.packages.packages import sign_release
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.release import Manifest, ReleaseFile
 from hetertrain_core.releases.standing import Standing
 
@@ -91,8 +91,8 @@ def _roll_out(plane: ControlPlane, signer: Signer) -> tuple[str, bytes]:
         return release.name, manifest.encode()
 
 
-def _report(place: int) -> Record:
-    return Record(
+def _report(place: int) -> ReleaseRecord:
+    return ReleaseRecord(
         state=Standing.IN_USE if place % 100 else Standing.TAKEN_BACK,
         why="",
         is_good=bool(place % 100),
@@ -111,7 +111,9 @@ def _interface(bench: Bench, factor: int) -> tuple[Cost, Cost]:
     short = interface.shortened(whole)
 
     def ours() -> list[str]:
-        return [Accepted.parse(declared).misfit("release", short, None) for _ in range(CHECKS)]
+        return [
+            DeclaredInterfaces.parse(declared).misfit("release", short, None) for _ in range(CHECKS)
+        ]
 
     def plain() -> list[bool]:
         return [json.loads(stated) in json.loads(declared) for _ in range(CHECKS)]

@@ -28,8 +28,8 @@ from numpy.typing import NDArray
 from hetertrain_cloud.aggregator.merge.chain_shares import Chain, ChainShares
 from hetertrain_cloud.aggregator.merge.class_pool import ClassPool
 from hetertrain_cloud.aggregator.merge.moment_pool import MomentPool
-from hetertrain_cloud.aggregator.merge.relayed import Relayed
-from hetertrain_cloud.decisions.batch_norm_watch import Watch
+from hetertrain_cloud.aggregator.merge.relayed import RelayedNumbers
+from hetertrain_cloud.decisions.batch_norm_watch import BatchNormWatch
 from hetertrain_cloud.store.new_version import NewVersion
 from hetertrain_core import codec
 from hetertrain_core.aggregation.collector import Collector
@@ -37,7 +37,7 @@ from hetertrain_core.aggregation.fleet_step import norm_of
 from hetertrain_core.aggregation.gate import Seen, accept, duplicate, quarantine, reject
 from hetertrain_core.aggregation.newest_work import NewestWork, Work
 from hetertrain_core.aggregation.pacing.period import UPDATES_PER_SECOND, Period, gather_seconds
-from hetertrain_core.aggregation.pacing.progress import Evidence
+from hetertrain_core.aggregation.pacing.progress import ProgressEvidence
 from hetertrain_core.aggregation.partial_gate import believable, examine_partial
 from hetertrain_core.aggregation.relay import bundle_slots, read_bundle
 from hetertrain_core.aggregation.server_step import ServerOptimizer
@@ -76,12 +76,12 @@ from hetertrain_core.protocol.messages import (
     Content,
     Flushed,
     NodeState,
-    Outcome,
     PartialSums,
     Reason,
     Receipt,
     Sync,
     Update,
+    UpdateOutcome,
     Verdict,
 )
 from hetertrain_core.protocol.model import Checkpoint, Model
@@ -112,7 +112,7 @@ class Ready:
     """When to send a Tick; None: nothing is pending."""
     receipt: Receipt | None = None
     """Goes out at once, ahead of the disk and of the version that it names."""
-    evidence: tuple[Evidence, ...] = ()
+    evidence: tuple[ProgressEvidence, ...] = ()
     """Of the updates that were merged."""
     copied: tuple[Verdict, ...] = ()
     """Notices for the operator about nodes that have used a number again."""
@@ -128,7 +128,7 @@ class Aggregator(Collector):
     fleet: FleetStatistics = field(default_factory=FleetStatistics)
     moments: MomentPool = field(default_factory=MomentPool)
     shares_moments: bool = True
-    batch_norm: Watch = field(default_factory=Watch)
+    batch_norm: BatchNormWatch = field(default_factory=BatchNormWatch)
     classes: ClassPool = field(default_factory=ClassPool)
     offsets_classes: bool = False
     last_sync: int = 0
@@ -150,9 +150,9 @@ class Aggregator(Collector):
     """The name of the recipe that it was given. During a replay, ``recipe`` is the journal's."""
     _variances: NDArray[np.intp] = field(init=False)
     _refused: list[Verdict] = field(default_factory=list)
-    _evidence: list[Evidence] = field(default_factory=list)
+    _evidence: list[ProgressEvidence] = field(default_factory=list)
     _copied: list[Verdict] = field(default_factory=list)
-    _relayed: Relayed = field(default_factory=Relayed)
+    _relayed: RelayedNumbers = field(default_factory=RelayedNumbers)
     _chains: ChainShares = field(default_factory=ChainShares)
     _checks_relayed: bool = True
     """It is False only during the replay of an earlier release's journal."""
@@ -187,7 +187,7 @@ class Aggregator(Collector):
         match event:
             case Content():
                 verdict = self._accept(event)
-                if verdict.outcome is Outcome.MERGED:
+                if verdict.outcome is UpdateOutcome.MERGED:
                     persist.append(event)
                     receipt = self._receipt(event.node, event.seq, is_open=True)
             case NodeState(node=node, awaits=int(seq)) if seq != NO_UPDATE:
@@ -355,7 +355,7 @@ class Aggregator(Collector):
                     raise FrameError("content", f"{type(content).__name__} is nothing to merge")
         except FrameError as error:
             verdict = quarantine(content, Reason.CONTENT, str(error))
-        if verdict.outcome is Outcome.MERGED:
+        if verdict.outcome is UpdateOutcome.MERGED:
             self._note_work(Work(content.node, content.run_id, base_version, content.seq))
             self._relayed.confirm(content.node, content.seq)
             self._senders.add(content.node)
@@ -365,7 +365,7 @@ class Aggregator(Collector):
     def _note_work(self, work: Work) -> None:
         """Note merged work, before its number enters ``seen``."""
         if self.newest_work.goes_back(work) and (work.node, work.seq) in self.seen:
-            self._copied.append(work.notice(Outcome.MERGED))
+            self._copied.append(work.notice(UpdateOutcome.MERGED))
         self.newest_work.add(work)
 
     def _frees_number(self, work: Work, saved_on: int | None) -> bool:
@@ -375,7 +375,7 @@ class Aggregator(Collector):
         oldest = work if saved_on is None else min(work, work._replace(base_version=saved_on))
         is_new = self.newest_work.precedes(oldest)
         if not is_new and self.newest_work.goes_back(work):
-            self._copied.append(work.notice(Outcome.DUPLICATE))
+            self._copied.append(work.notice(UpdateOutcome.DUPLICATE))
         return is_new
 
     def _is_disputed(self, sender: str, work: Update | Contribution) -> bool:
@@ -411,7 +411,7 @@ class Aggregator(Collector):
         self.classes.add(update.node, update.base_version, update.classes)
         if update.progress is not None:
             self._evidence.append(
-                Evidence(update.node, update.steps, update.examples, *update.progress)
+                ProgressEvidence(update.node, update.steps, update.examples, *update.progress)
             )
         return self.open.contributions[key]
 
@@ -570,7 +570,7 @@ class Aggregator(Collector):
                 self.classes.add(node, items[node, seq].base_version, shares)
         for node, seq, loss, news in sums.progress[: len(items)]:
             if (item := items.get((node, seq))) is not None:
-                self._evidence.append(Evidence(node, item.steps, item.examples, loss, news))
+                self._evidence.append(ProgressEvidence(node, item.steps, item.examples, loss, news))
 
     def _sync_is_due(self, now: float) -> bool:
         if self.members.sync is not None:
@@ -808,7 +808,7 @@ class Aggregator(Collector):
             run_id, version = self.gate.run_id, self.checkpoint.version
             self.newest_work = NewestWork.up_to(run_id, version, self.seen)
         if "relayed" in snapshot:
-            self._relayed = Relayed.from_plain(snapshot["relayed"])
+            self._relayed = RelayedNumbers.from_plain(snapshot["relayed"])
         self._chains = ChainShares.from_plain(snapshot.get("chains", {}))
         if "moments" in snapshot:
             self.moments.restore(snapshot["moments"])

@@ -32,7 +32,7 @@ _PAIR = struct.Struct("8s4s")
 
 
 @dataclass(slots=True)
-class Relayed:
+class RelayedNumbers:
     """Which numbers in ``Seen`` rest on a gateway's word, and what it said of those updates."""
 
     _nodes: dict[str, tuple[int, str]] = field(default_factory=dict)
@@ -114,7 +114,7 @@ class Relayed:
         return {"nodes": dict(self._nodes), "fingerprints": sorted(fingerprints)}
 
     @classmethod
-    def from_plain(cls, plain: Mapping[str, Any]) -> Relayed:
+    def from_plain(cls, plain: Mapping[str, Any]) -> RelayedNumbers:
         """Rebuild from ``to_plain``."""
         relayed = cls({node: (seq, gateway) for node, (seq, gateway) in plain["nodes"].items()})
         for gateway, base, text in plain["fingerprints"]:

@@ -26,7 +26,7 @@ from itertools import islice
 
 from hetertrain_core.aggregation.gate import accept, duplicate, quarantine
 from hetertrain_core.base.errors import PrivacyError
-from hetertrain_core.privacy.plan import Plan
+from hetertrain_core.privacy.plan import PrivacyPlan
 from hetertrain_core.privacy.reports import REASONS, Report
 from hetertrain_core.privacy.spread import due_batch
 from hetertrain_core.protocol.events import Waiting
@@ -84,10 +84,10 @@ def tag_of(report: Report) -> bytes:
 
 
 @dataclass(slots=True)
-class Batches:
+class ReportBatches:
     """The reports of one plan."""
 
-    plan: Plan
+    plan: PrivacyPlan
     size: int
     """Vehicles in a batch."""
     opened: int = 0

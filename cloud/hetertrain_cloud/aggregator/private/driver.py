@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain_cloud.aggregator.driver import WAITING_BYTES_MAX
-from hetertrain_cloud.aggregator.private.batches import NEVER, Batches, Held, tag_of
+from hetertrain_cloud.aggregator.private.batches import NEVER, Held, ReportBatches, tag_of
 from hetertrain_cloud.aggregator.private.journal import (
     ChosenBatch,
     ClosedBatch,
@@ -27,7 +27,7 @@ from hetertrain_cloud.aggregator.private.journal import (
     add_sum,
     read_journal,
 )
-from hetertrain_cloud.aggregator.private.opener import Opener
+from hetertrain_cloud.aggregator.private.opener import BatchOpener
 from hetertrain_cloud.aggregator.private.recovery import (
     LEAD_NOTE,
     SPENT_NOTE,
@@ -43,7 +43,7 @@ from hetertrain_cloud.key_holder.interface import Opened, open_batch
 from hetertrain_cloud.key_holder.key_holders import NamedKeyHolder
 from hetertrain_cloud.schemas.options.privacy_options import FIRST_STEPS
 from hetertrain_cloud.store.new_version import NewVersion
-from hetertrain_cloud.store.records.code_record import Code
+from hetertrain_cloud.store.records.code_record import JobCode
 from hetertrain_cloud.store.records.privacy_record import (
     VersionPrivacy,
     note_plan,
@@ -64,8 +64,8 @@ from hetertrain_core.link.private_reports import frames_in, read_report
 from hetertrain_core.link.upstream import Link
 from hetertrain_core.privacy.learning import early_end_factor, is_clipped_sum
 from hetertrain_core.privacy.masking import blank_batch
-from hetertrain_core.privacy.plan import Plan, read_plan
-from hetertrain_core.privacy.reports import Refusal
+from hetertrain_core.privacy.plan import PrivacyPlan, read_plan
+from hetertrain_core.privacy.reports import RefusedEnvelope
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.description import ModelDescription
 from hetertrain_core.protocol.events import Waiting
@@ -77,8 +77,8 @@ from hetertrain_core.protocol.messages import (
     GATEWAY_ROLE,
     Content,
     NodeState,
-    Outcome,
     Reason,
+    UpdateOutcome,
     Verdict,
 )
 from hetertrain_core.protocol.model import Checkpoint
@@ -150,14 +150,14 @@ class PrivateJobDriver:
             run_id=run_id,
             keep_journal=options.keep_journal,
             keep_every=KEEP_EVERY if num_versions >= 2 * KEEP_EVERY else 1,
-            code=Code(code_number, package=package),
+            code=JobCode(code_number, package=package),
             names=evaluation.names,
             wall_seconds=wall_seconds,
             log=log,
         )
         self.store = versions.store
         self._inbox, self._refusals = Inbox(self.store), RefusalLog(self.store)
-        self._opener = Opener(key_holder.port, caller, self._take_end, log)
+        self._opener = BatchOpener(key_holder.port, caller, self._take_end, log)
         self._selection = downlink.selection = Selection(
             np.random.default_rng(seed), self._earliest
         )
@@ -168,7 +168,7 @@ class PrivateJobDriver:
             log,
             lambda refusal: self._refusals.note(refusal, wall_seconds()),
         )
-        self.batches: Batches | None = None
+        self.batches: ReportBatches | None = None
         """None: there is no plan yet."""
         self._chosen_record, self._relaxed = 0, -1
         """The id of the chosen batch's record; after which batch the spread was last relaxed."""
@@ -218,7 +218,7 @@ class PrivateJobDriver:
             self._add_version((), 0.0)
         versions.end_recovery(self.model)
 
-    def _take_up(self, plan: Plan, journal: Journal) -> None:
+    def _take_up(self, plan: PrivacyPlan, journal: Journal) -> None:
         """Begin with a plan, and with what the journal has of it."""
         self.batches, self._spoilers, self._chosen_record = recover_batches(
             self.store, self._inbox, journal, plan, self._privacy
@@ -249,7 +249,7 @@ class PrivateJobDriver:
         if self.batches is not None:
             self._resume(now)
 
-    def _take_plan(self, plan: Plan, now: float) -> None:
+    def _take_plan(self, plan: PrivacyPlan, now: float) -> None:
         if self.batches is None:
             note_plan(self.store, plan.encoded)
             self._take_up(plan, self._journal)
@@ -372,7 +372,7 @@ class PrivateJobDriver:
         self._go_on(now)
         self.store.then(lambda now: self.cell.answer(verdict, now), now)
 
-    def _take_report(self, batches: Batches, frame: bytes, carrier: Content) -> Verdict:
+    def _take_report(self, batches: ReportBatches, frame: bytes, carrier: Content) -> Verdict:
         """Judge one report, and journal it if it is good. ``carrier``: the content that had it."""
         try:
             content = read_report(frame, self.cell.downlink.job, self.cell.downlink.check)
@@ -411,7 +411,7 @@ class PrivateJobDriver:
                 self._relax(batches, now)
         self._invite(now)
 
-    def _relax(self, batches: Batches, now: float) -> None:
+    def _relax(self, batches: ReportBatches, now: float) -> None:
         """Invite vehicles early, or open blank batches, if a batch cannot fill or is overdue."""
         if is_overdue := now >= self.timetable.overdue_at:
             self.timetable.begin_batch(now)
@@ -423,7 +423,7 @@ class PrivateJobDriver:
             if batches.relax(is_overdue=is_overdue):
                 self.store.note(LEAD_NOTE, str(batches.lead))
 
-    def _count_blanks(self, batches: Batches, now: float) -> int:
+    def _count_blanks(self, batches: ReportBatches, now: float) -> int:
         """Return how many blank batches to open in place of an overdue one.
 
         They are lost to vehicles that come later, so they never outpace the deadline. Unless the
@@ -454,7 +454,7 @@ class PrivateJobDriver:
         self._selection.want(terms, now)
         self.cell.tick(now)
 
-    def _open(self, batches: Batches, now: float) -> None:
+    def _open(self, batches: ReportBatches, now: float) -> None:
         if not self._chosen_record:
             (self._chosen_record,) = self._inbox.append([pack(ChosenBatch(keys=batches.chosen))])
         reports = [batches.waiting[key].report for key in batches.chosen]
@@ -468,7 +468,7 @@ class PrivateJobDriver:
 
         self.store.then(ask, now)
 
-    def _open_blank(self, batches: Batches) -> None:
+    def _open_blank(self, batches: ReportBatches) -> None:
         """Open a batch without vehicles. It makes a version, since its noise cancels that of the
         others. It is not journalled before, because a crash would lose nothing but that noise.
         """
@@ -519,7 +519,9 @@ class PrivateJobDriver:
             new = self._aggregate(opened.total, number, members, now)
         self.store.then(lambda now: self._release(new, now), now)
 
-    def _check(self, batches: Batches, total: NDArray[np.float64], closed: ClosedBatch) -> bool:
+    def _check(
+        self, batches: ReportBatches, total: NDArray[np.float64], closed: ClosedBatch
+    ) -> bool:
         """Tell whether a sum can be of clipped reports, and exclude vehicles that spoil many."""
         nodes = sorted(node for node, _, _ in closed.members)
         if not (has_passed := is_clipped_sum(self._terms, total, len(nodes))):
@@ -535,7 +537,7 @@ class PrivateJobDriver:
         """Return the names, sorted and without those of forgotten vehicles."""
         return sorted(set(nodes) - self.cell.exclusions.forgotten)
 
-    def _drop_reports(self, batches: Batches, nodes: Collection[str]) -> None:
+    def _drop_reports(self, batches: ReportBatches, nodes: Collection[str]) -> None:
         """Delete these vehicles' waiting reports, while no batch is chosen."""
         if nodes and (unused := [each for key, each in batches.waiting.items() if key[0] in nodes]):
             self._inbox.delete([each.record for each in unused])
@@ -692,12 +694,12 @@ class PrivateJobDriver:
         )
 
 
-def _verdict_on(refusal: Refusal) -> Verdict:
+def _verdict_on(refusal: RefusedEnvelope) -> Verdict:
     """Return the key holder's refusal for the job's history; the vehicle has had its verdict."""
     return Verdict(
         node=refusal.envelope.node,
         seq=refusal.envelope.number,
-        outcome=Outcome.QUARANTINED,
+        outcome=UpdateOutcome.QUARANTINED,
         reason=Reason.REPEATED if refusal.reason == "used" else Reason.REPORT,
         detail=f"the key holder refuses {refusal}",
     )

@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from hetertrain_cloud.aggregator.replay import Replay
+from hetertrain_cloud.aggregator.replay import JournalReplay
 from hetertrain_cloud.store.checkpoints import CheckpointStore
 from hetertrain_cloud.store.history import LADDER, JobHistory, select
 from hetertrain_cloud.store.records.privacy_record import plan_of
@@ -126,7 +126,7 @@ def repeat(
         yield (checkpoint := add_sum(checkpoint, opened, terms, layout))
 
 
-def replay_private(directory: Path, layout: ParameterLayout) -> Replay:
+def replay_private(directory: Path, layout: ParameterLayout) -> JournalReplay:
     """As ``replay``: is each version what the stored sum makes of the one before?
 
     Raises:
@@ -154,7 +154,7 @@ def replay_private(directory: Path, layout: ParameterLayout) -> Replay:
                 made += repeat(stored.checkpoint, journal.sums.values(), terms, layout)
     known = [each for each in made if each.version in rows]
     counts = Counter((node, seq) for row in rows.values() for node, seq, *_ in row["contributions"])
-    return Replay(
+    return JournalReplay(
         first_version=first,
         last_version=made[-1].version if made else first,
         updates=sum(len(rows[each.version]["contributions"]) for each in known),

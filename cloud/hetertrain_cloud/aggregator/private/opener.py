@@ -9,10 +9,10 @@ from hetertrain_cloud.key_holder.interface import KeyHolderPort
 from hetertrain_core.base.errors import KeyHolderError, PrivacyError, StoreError
 from hetertrain_core.base.logging import Logger
 from hetertrain_core.base.retry import RetryDelay
-from hetertrain_core.storage.writer import Done, Job, Writer
+from hetertrain_core.storage.writer import DiskJob, Done, Writer
 
 
-class Opener:
+class BatchOpener:
     """One request at a time; the aggregator's thread owns it."""
 
     def __init__(
@@ -27,7 +27,7 @@ class Opener:
         """
         self._port, self._caller, self._on_ended, self._log = port, caller, on_ended, log
         self._request: tuple[Callable[[], object], Callable[[float], None]] | None = None
-        self._job: Job | None = None
+        self._job: DiskJob | None = None
         self._delay = RetryDelay()
         self.wakes_at = inf
         self.failure = ""
@@ -49,7 +49,7 @@ class Opener:
         """Make the attempt that is due. Without a caller, this raises as ``take`` does."""
         if self._request is None or now < self.wakes_at:
             return
-        job = self._job = Job("file", *self._request, now)
+        job = self._job = DiskJob("file", *self._request, now)
         self.wakes_at = inf
         if self._caller is None:
             self.take(job.perform(), now)

@@ -7,7 +7,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import Any
 
-from hetertrain_cloud.aggregator.private.batches import Batches, Held
+from hetertrain_cloud.aggregator.private.batches import Held, ReportBatches
 from hetertrain_cloud.aggregator.private.journal import Journal, repeat
 from hetertrain_cloud.aggregator.private.spoilers import Spoilers
 from hetertrain_cloud.aggregator.versions import JobVersions
@@ -16,7 +16,7 @@ from hetertrain_cloud.schemas.options.privacy_options import FIRST_REPORTS, Priv
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.learning.layout import ParameterLayout
 from hetertrain_core.learning.policy import JobConfig, SyncPolicy, WeightPolicy
-from hetertrain_core.privacy.plan import Plan
+from hetertrain_core.privacy.plan import PrivacyPlan
 from hetertrain_core.protocol.model import Checkpoint, Model
 from hetertrain_core.protocol.private import PRIVATE
 from hetertrain_core.storage.inbox import Inbox
@@ -35,7 +35,7 @@ def snapshot(privacy: PrivacyOptions, run_id: str) -> dict[str, Any]:
 def recover_model(
     versions: JobVersions,
     journal: Journal,
-    plan: Plan | None,
+    plan: PrivacyPlan | None,
     options: JobOptions,
     initial: Checkpoint,
 ) -> Model:
@@ -69,14 +69,14 @@ def recover_model(
 
 
 def recover_batches(
-    store: Store, inbox: Inbox, journal: Journal, plan: Plan, privacy: PrivacyOptions
-) -> tuple[Batches, Spoilers, int]:
+    store: Store, inbox: Inbox, journal: Journal, plan: PrivacyPlan, privacy: PrivacyOptions
+) -> tuple[ReportBatches, Spoilers, int]:
     """Return a plan's batches, the results of their checks, and the id of the chosen batch's record
     or 0. Records that are of no more use are deleted.
     """
     opened, most_reports = json.loads(store.noted(SPENT_NOTE) or "[0, 0]")
     counts = Counter(node for each in journal.closed for node, _, _ in each.members)
-    batches = Batches(  # The note or the journal may have been damaged.
+    batches = ReportBatches(  # The note or the journal may have been damaged.
         plan,
         privacy.schedule().batch,
         opened=max([opened, *(each.number for each in journal.closed)]),

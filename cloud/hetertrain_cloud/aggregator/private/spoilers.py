@@ -17,7 +17,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 
-from hetertrain_cloud.aggregator.private.batches import Batches
+from hetertrain_cloud.aggregator.private.batches import ReportBatches
 from hetertrain_cloud.aggregator.private.journal import ClosedBatch
 from hetertrain_core.base.text import first_of
 from hetertrain_core.storage.store import Store
@@ -27,9 +27,9 @@ _NOTE = "privacy checks"
 
 
 class Spoilers:
-    """What the norm check has said of one plan's batches; it keeps ``Batches.excluded``."""
+    """What the norm check has said of one plan's batches; it keeps ``ReportBatches.excluded``."""
 
-    def __init__(self, store: Store, batches: Batches, closed: Iterable[ClosedBatch]) -> None:
+    def __init__(self, store: Store, batches: ReportBatches, closed: Iterable[ClosedBatch]) -> None:
         """Count the journal's batches again. One whose result is not noted says nothing."""
         self._store, self._batches = store, batches
         self._results: dict[str, bool]

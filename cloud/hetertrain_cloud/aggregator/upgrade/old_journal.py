@@ -18,14 +18,14 @@ from hetertrain_cloud.store.new_version import NewVersion
 from hetertrain_core import codec
 from hetertrain_core.aggregation.gate import Gate
 from hetertrain_core.aggregation.partial_gate import believable
-from hetertrain_core.aggregation.update import Contribution, Group, Partial
+from hetertrain_core.aggregation.update import BaseGroup, Contribution, Partial
 from hetertrain_core.base.errors import FrameError
 from hetertrain_core.learning.policy import Statistics
 from hetertrain_core.protocol.events import UNNAMED_RECIPE, AggregationRecord
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_core.storage.upgrade import old_frames
 from hetertrain_core.storage.upgrade.old_codec import decode
-from hetertrain_core.storage.upgrade.old_frames import UNIT_CAPS, Frame
+from hetertrain_core.storage.upgrade.old_frames import UNIT_CAPS, OldFrame
 
 CUT, _TERMS = b"cut ", b"terms "
 
@@ -69,21 +69,21 @@ def repeat(machine: Aggregator, record: bytes) -> NewVersion | None:
         )
     if record.startswith(_TERMS):
         return machine.replay(old_frames.config_of(json.loads(record.removeprefix(_TERMS))))
-    frame = Frame.read(record)
+    frame = OldFrame.read(record)
     if frame.kind == old_frames.PARTIAL:
         _add_partial(machine, frame)
     elif frame.kind == old_frames.BUNDLE:
         claimed = old_frames.statistics_of(frame.head["statistics"])
         statistics = {v: believable(each, machine.statistics) for v, each in claimed.items()}
         for piece in frame.pieces(frame.head["sizes"]):
-            _add_update(machine, Frame.read(piece), statistics | machine.statistics)
+            _add_update(machine, OldFrame.read(piece), statistics | machine.statistics)
     else:
         _add_update(machine, frame, machine.statistics)
     machine.seen.add((frame.head["node"], frame.head["seq"]))
     return None
 
 
-def _add_update(machine: Aggregator, frame: Frame, statistics: Mapping[int, Statistics]) -> None:
+def _add_update(machine: Aggregator, frame: OldFrame, statistics: Mapping[int, Statistics]) -> None:
     head = frame.head
     key, base = (head["node"], head["seq"]), head["base_version"]
     is_known = base in statistics and base <= machine.checkpoint.version
@@ -100,10 +100,10 @@ def _add_update(machine: Aggregator, frame: Frame, statistics: Mapping[int, Stat
     elif head["node"] in machine.open.nodes():
         return
     item = Contribution(*key, base, head["examples"], mass, head["steps"], delta.norm())
-    _absorb(machine, Partial({base: Group(UNIT_CAPS * cap, sums)}, integers, {key: item}))
+    _absorb(machine, Partial({base: BaseGroup(UNIT_CAPS * cap, sums)}, integers, {key: item}))
 
 
-def _add_partial(machine: Aggregator, frame: Frame) -> None:
+def _add_partial(machine: Aggregator, frame: OldFrame) -> None:
     head = frame.head
     sums = np.zeros((len(head["groups"]), machine.gate.size), np.int64)
     if head["group_bytes"]:
@@ -111,7 +111,9 @@ def _add_partial(machine: Aggregator, frame: Frame) -> None:
             codec.add_into(row, codec.Decoded(row.size, decode(piece)), 1.0)
     else:
         sums[:] = np.frombuffer(frame.payload, "<i8").reshape(sums.shape)
-    groups = {base: Group(round(unit), sums[i]) for i, (base, unit) in enumerate(head["groups"])}
+    groups = {
+        base: BaseGroup(round(unit), sums[i]) for i, (base, unit) in enumerate(head["groups"])
+    }
     items = {item[:2]: Contribution(*item) for item in head["contributions"]}
     _absorb(machine, Partial(groups, np.asarray(head["integers"], np.int64), items))
 

@@ -18,7 +18,7 @@ from hetertrain_core.aggregation.momentum import (
     MOMENTUM,
     TRUST,
     TURNS,
-    Block,
+    MatrixBlock,
     Together,
     accumulate,
     push_orthogonally,
@@ -46,7 +46,7 @@ class _StepOf09(ServerStep):
 
 
 def _push_of_0_4(
-    weights: Vector, delta: Vector, state: State, cut: Together, _blocks: Sequence[Block]
+    weights: Vector, delta: Vector, state: State, cut: Together, _blocks: Sequence[MatrixBlock]
 ) -> State:
     """Add Nesterov's momentum, damped by the model's early norm; arguments as ``momentum.push``."""
     if cut.is_first_pass or EARLY_NORM not in state:
@@ -65,7 +65,7 @@ def _push_of_0_4(
 
 
 def _push_of_0_5(
-    weights: Vector, delta: Vector, state: State, cut: Together, blocks: Sequence[Block]
+    weights: Vector, delta: Vector, state: State, cut: Together, blocks: Sequence[MatrixBlock]
 ) -> State:
     """Push as ``momentum.push`` does, except that trust falls at most tenfold in a step, and
     that the orthogonal push and all vectors follow the support. The orthogonal push skips only

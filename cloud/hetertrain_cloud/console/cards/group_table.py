@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 
-from hetertrain_cloud.console.widgets.list_screen import Column, Table
+from hetertrain_cloud.console.widgets.list_screen import ListColumn, ListTable
 from hetertrain_cloud.schemas.evaluations import HeadlineShown
 from hetertrain_cloud.schemas.versions import Group, ResultShown
 from hetertrain_cloud.text import figure_text
@@ -19,7 +19,7 @@ def show_groups(
     worse: Collection[str] = (),
     *,
     headline: HeadlineShown | None = None,
-) -> Table[Group]:
+) -> ListTable[Group]:
     """Show a model's results with a row for each label and a column for each metric.
 
     Args:
@@ -29,14 +29,14 @@ def show_groups(
         headline: the metric of the first column.
     """
     before = {group.label: group.metrics for group in earlier}
-    columns: list[Column[Group]] = [Column("Label", lambda group: group.label)]
+    columns: list[ListColumn[Group]] = [ListColumn("Label", lambda group: group.label)]
     if worse:
-        columns.append(Column("Change", lambda r: WORSE if r.label in worse else None, "pill"))
+        columns.append(ListColumn("Change", lambda r: WORSE if r.label in worse else None, "pill"))
     columns += metric_columns(groups, headline, lambda group: before.get(group.label, {}))
-    columns.append(Column("Based on", figure_text.group_basis))
+    columns.append(ListColumn("Based on", figure_text.group_basis))
     if any(map(figure_text.group_problems, groups)):
-        columns.append(Column("Problems", figure_text.group_problems))
-    table = Table("By label", columns, key=lambda each: each.label)
+        columns.append(ListColumn("Problems", figure_text.group_problems))
+    table = ListTable("By label", columns, key=lambda each: each.label)
     table.show(groups)
     return table
 
@@ -45,10 +45,10 @@ def metric_columns[Row: Group | ResultShown](
     rows: Iterable[Row],
     headline: HeadlineShown | None = None,
     earlier: Callable[[Row], Mapping[str, float]] = lambda _: {},
-) -> list[Column[Row]]:
+) -> list[ListColumn[Row]]:
     """Return a column for each of the rows' ``metrics``, with a row's ``earlier`` value if any."""
     names = figure_text.ordered((n for row in rows for n in figure_text.measured(row)), headline)
-    return [Column(name, partial(_cell, name, earlier), "figure") for name in names]
+    return [ListColumn(name, partial(_cell, name, earlier), "figure") for name in names]
 
 
 def _cell[Row: Group | ResultShown](

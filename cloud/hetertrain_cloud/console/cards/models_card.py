@@ -7,7 +7,7 @@ from hetertrain_cloud.console import words
 from hetertrain_cloud.console.cards import production_card
 from hetertrain_cloud.console.view import View, link_cell
 from hetertrain_cloud.console.widgets.elements import Region, Tone, card, with_code
-from hetertrain_cloud.console.widgets.list_screen import Column, Columns, Table
+from hetertrain_cloud.console.widgets.list_screen import Columns, ListColumn, ListTable
 from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.schemas.releases import ModelsInUse, ReleaseInUse
 from hetertrain_cloud.text import figure_text, release_text
@@ -130,14 +130,14 @@ class ModelsCard:
     def __init__(self, view: View) -> None:
         self._view, self._num_fleet = view, 0
         columns: Columns[ReleaseInUse] = (
-            Column("Release", release_cell, "link"),
-            Column("Share of the fleet", lambda each: share_cell(each, self._num_fleet), "bar"),
-            Column("Held-out", held_out_cell, "figure"),
-            Column("In production", production_cell, "figure"),
-            Column("Status", _assessment_cell, "pill"),
+            ListColumn("Release", release_cell, "link"),
+            ListColumn("Share of the fleet", lambda each: share_cell(each, self._num_fleet), "bar"),
+            ListColumn("Held-out", held_out_cell, "figure"),
+            ListColumn("In production", production_cell, "figure"),
+            ListColumn("Status", _assessment_cell, "pill"),
         )
         with card("Models in use", "card-flush models"):
-            self._table = Table("Models in use", columns, key=lambda each: each.name)
+            self._table = ListTable("Models in use", columns, key=lambda each: each.name)
             self._note = Region[str](lambda text: text and with_code("p", text, "card-foot muted"))
 
     async def refresh(self) -> None:

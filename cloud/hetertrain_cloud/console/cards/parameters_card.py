@@ -9,7 +9,7 @@ from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_cloud.console.client import ApiClient, ProblemAnswer
 from hetertrain_cloud.console.widgets.elements import Region, card, facts, tag
-from hetertrain_cloud.console.widgets.list_screen import Column, Columns, Table
+from hetertrain_cloud.console.widgets.list_screen import Columns, ListColumn, ListTable
 from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.text.parameter_text import (
     OPTION_PREFIX,
@@ -74,10 +74,10 @@ def _show(jobs: Mapping[str, Cells]) -> None:
     with card(title, "card-flush parameters"):
         if differing:
             columns: Columns[str] = (
-                Column("Name", str, "code"),
-                *(Column(job, cells.get, "figure") for job, cells in jobs.items()),
+                ListColumn("Name", str, "code"),
+                *(ListColumn(job, cells.get, "figure") for job, cells in jobs.items()),
             )
-            Table(title, columns, key=lambda name: name).show(differing)
+            ListTable(title, columns, key=lambda name: name).show(differing)
         with tag("details"):
             tag("summary", f"{'The same in all jobs' if len(jobs) > 1 else 'Show'} ({len(same)})")
             facts(same)

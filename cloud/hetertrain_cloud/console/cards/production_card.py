@@ -10,7 +10,7 @@ from hetertrain_cloud.console import words
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.console.widgets import charts
 from hetertrain_cloud.console.widgets.elements import Region, Tone, card, empty, stats, switch, tag
-from hetertrain_cloud.console.widgets.list_screen import Column, Columns, Table
+from hetertrain_cloud.console.widgets.list_screen import Columns, ListColumn, ListTable
 from hetertrain_cloud.decisions.lifecycle import ENDED, Phase
 from hetertrain_cloud.schemas.production_error import FieldSampleShown, FieldStatus, GroupFigures
 from hetertrain_cloud.schemas.releases import ReleaseInUse, ReleaseShown, ReleaseStory
@@ -20,11 +20,11 @@ from hetertrain_cloud.text.figure_text import number
 ALL = "All vehicles"
 LINES_MAX = len(charts.COLOURS)
 GROUPS: Columns[tuple[str, GroupFigures]] = (
-    Column("Label", lambda row: row[0]),
-    Column("Recent value", lambda row: production_text.value_text(row[1].value)),
-    Column("Limit", lambda row: "" if row[1].limit is None else number(row[1].limit)),
-    Column("Vehicles", lambda row: row[1].vehicles, "number"),
-    Column("Breaking the rule", lambda row: row[1].breaking, "number"),
+    ListColumn("Label", lambda row: row[0]),
+    ListColumn("Recent value", lambda row: production_text.value_text(row[1].value)),
+    ListColumn("Limit", lambda row: "" if row[1].limit is None else number(row[1].limit)),
+    ListColumn("Vehicles", lambda row: row[1].vehicles, "number"),
+    ListColumn("Breaking the rule", lambda row: row[1].breaking, "number"),
 )
 
 
@@ -45,7 +45,7 @@ class ProductionCard:
             self._lacking = Region(_show_lacking)
             self._ungrouped = Region[str](lambda text: text and tag("p", text, "note"))
         with card("In production, by label", "card-flush") as self._by_label:
-            self._groups = Table("In production, by label", GROUPS, key=lambda row: row[0])
+            self._groups = ListTable("In production, by label", GROUPS, key=lambda row: row[0])
 
     async def refresh(self, release: ReleaseStory) -> None:
         """Show a release as the API has just given it, and read its history."""

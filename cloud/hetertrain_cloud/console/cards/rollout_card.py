@@ -34,7 +34,7 @@ LAST_REPORTS = (
 Part = tuple[str, int, Fill]
 
 
-class Step(NamedTuple):
+class CardStep(NamedTuple):
     """A stage, or the time as a shadow."""
 
     title: str
@@ -98,7 +98,7 @@ def _is_shadow(release: ReleaseStory) -> bool:
     return release.state == Phase.SHADOW or bool(is_promoted)
 
 
-def steps(release: ReleaseStory) -> Iterator[Step]:
+def steps(release: ReleaseStory) -> Iterator[CardStep]:
     """Yield all of a release's stages, after its time as a shadow if it has one."""
     origin, planned = release.origin, release.shares
     if origin.is_shadow:
@@ -114,7 +114,7 @@ def steps(release: ReleaseStory) -> Iterator[Step]:
         title = f"Stage {index + 1} of {len(planned)}"
         lines: tuple[str, ...] = (release_text.stage_share(share),)
         if not has_begun or index > release.stage:
-            yield Step(
+            yield CardStep(
                 title, "not reached" if release.state in ENDED else "to come", "quiet", lines
             )
             continue
@@ -123,24 +123,26 @@ def steps(release: ReleaseStory) -> Iterator[Step]:
         offered = f"offered to {words.many(counts.num_vehicles, 'vehicle')}"
         lines += (offered, release_text.verdicts(counts))
         if is_current:
-            yield Step(title, *_current_state(release), lines)
+            yield CardStep(title, *_current_state(release), lines)
         else:
             is_last = index + 1 == len(planned)
             state, tone = _ended_state(counts, is_kept=is_last and bool(release.field.kept))
-            yield Step(title, state, tone, lines, ended[share].ended_at if share in ended else "")
+            yield CardStep(
+                title, state, tone, lines, ended[share].ended_at if share in ended else ""
+            )
 
 
-def _shadow_step(release: ReleaseStory) -> Step:
+def _shadow_step(release: ReleaseStory) -> CardStep:
     lines = ("beside the active model", "its outputs are not used")
     if promotion := release.origin.promotion:
-        return Step("Shadow", "promoted", "quiet", lines, promotion.at)
+        return CardStep("Shadow", "promoted", "quiet", lines, promotion.at)
     if release.state == Phase.SHADOW:
         offered = f"offered to {words.many(release.num_vehicles, 'vehicle')}"
         share = release_text.stage_share(release.shares[0])
-        return Step("Shadow", "under way", "busy", (share, offered, lines[1]))
+        return CardStep("Shadow", "under way", "busy", (share, offered, lines[1]))
     if release.state in ENDED:
-        return Step("Shadow", words.label(release.state), "bad", lines)
-    return Step("Shadow", "to come", "quiet", lines)
+        return CardStep("Shadow", words.label(release.state), "bad", lines)
+    return CardStep("Shadow", "to come", "quiet", lines)
 
 
 def _current_state(release: ReleaseStory) -> tuple[str, Tone]:
@@ -209,7 +211,7 @@ def _show_reach(shown: tuple[str, list[Part]]) -> None:
             shares(found, "Target vehicles")
 
 
-def _show_steps(found: list[Step]) -> None:
+def _show_steps(found: list[CardStep]) -> None:
     for step in found:
         with tag("li", "", f"stage stage-{step.tone}"):
             with tag("div", "", "row"):

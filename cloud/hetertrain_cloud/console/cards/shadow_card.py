@@ -8,7 +8,7 @@ from typing import Any
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.widgets import charts
 from hetertrain_cloud.console.widgets.elements import Stat, Tone, callout, card, empty, stats, tag
-from hetertrain_cloud.console.widgets.list_screen import Column, Columns, Table
+from hetertrain_cloud.console.widgets.list_screen import Columns, ListColumn, ListTable
 from hetertrain_cloud.schemas.releases import ReleaseStory
 from hetertrain_cloud.schemas.shadows import DifferenceShown, ShadowStatus
 from hetertrain_cloud.schemas.spread import Bin
@@ -52,24 +52,24 @@ def _show(title: str, status: ShadowStatus, release: ReleaseStory, ending: str =
     if groups := status.groups:
         kind = "Ratio" if status.ratio is not None else "Change"
         columns: Columns[tuple[str, DifferenceShown]] = (
-            Column("Label", lambda row: row[0]),
-            Column("Result", lambda row: _verdict_cell(status, row[1]), "pill"),
-            Column(kind, lambda row: release_text.change(row[1])),
-            Column("Clear results", lambda row: release_text.sides(status, row[1])),
-            Column("Vehicles", lambda row: row[1].vehicles, "number"),
-            Column("Outliers", lambda row: row[1].num_outliers, "number"),
-            Column("Failing", lambda row: row[1].failing, "number"),
+            ListColumn("Label", lambda row: row[0]),
+            ListColumn("Result", lambda row: _verdict_cell(status, row[1]), "pill"),
+            ListColumn(kind, lambda row: release_text.change(row[1])),
+            ListColumn("Clear results", lambda row: release_text.sides(status, row[1])),
+            ListColumn("Vehicles", lambda row: row[1].vehicles, "number"),
+            ListColumn("Outliers", lambda row: row[1].num_outliers, "number"),
+            ListColumn("Failing", lambda row: row[1].failing, "number"),
         )
         if status.is_disagreement:
             columns = (
                 *columns[:2],
-                Column("Median disagreement", lambda row: number(row[1].value)),
+                ListColumn("Median disagreement", lambda row: number(row[1].value)),
                 columns[4],
-                Column("Beyond the limit", lambda row: row[1].num_beyond, "number"),
+                ListColumn("Beyond the limit", lambda row: row[1].num_beyond, "number"),
                 columns[6],
             )
         with card(f"{title}, by label", "card-flush"):
-            table = Table(f"{title}, by label", columns, key=lambda row: row[0])
+            table = ListTable(f"{title}, by label", columns, key=lambda row: row[0])
             table.show(list(groups.items()))
         if not status.is_disagreement:
             note = "Each interval covers only its label, and can be narrower than the fleet's."

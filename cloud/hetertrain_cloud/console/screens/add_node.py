@@ -27,7 +27,7 @@ from hetertrain_cloud.console.widgets.elements import (
     tag,
     with_code,
 )
-from hetertrain_cloud.console.widgets.forms import Dialog, Field
+from hetertrain_cloud.console.widgets.forms import Dialog, FormField
 from hetertrain_cloud.schemas.enrolment_tokens import ClaimShown
 from hetertrain_cloud.schemas.jobs import JobPage
 from hetertrain_core.base.errors import SettingsError
@@ -50,7 +50,7 @@ Changed = Callable[[], Awaitable[None]]
 class _FieldError(ValueError):
     """What is wrong with a field's entry."""
 
-    def __init__(self, field: Field, text: str) -> None:
+    def __init__(self, field: FormField, text: str) -> None:
         super().__init__(text)
         self.field = field
 
@@ -73,8 +73,8 @@ class _TokenForm:
             self._fields = self._token_fields(role, node)
             with tag("div", "", "stack form-wide") as self._of_vehicles:
                 with_code("p", FLEET_KEY_NOTE, "note")
-                self._fingerprint = Field("Fleet key's fingerprint")
-                self._takes_nothing = Field(
+                self._fingerprint = FormField("Fleet key's fingerprint")
+                self._takes_nothing = FormField(
                     "It takes no code or releases",
                     False,
                     kind="checkbox",
@@ -84,32 +84,34 @@ class _TokenForm:
         self._show_fields_of(role)
         self._dialog.buttons("Create the token", self._send)
 
-    def _token_fields(self, role: str, node: str) -> dict[str, Field]:
+    def _token_fields(self, role: str, node: str) -> dict[str, FormField]:
         roles, durations = list(ROLES.items()), list(DURATIONS.items())
         return {
-            "node": Field("Name", node, hint="Leave empty for several nodes.", example="car-7"),
-            "role": Field("For", role, kind="select", options=roles, on_value=self._show_fields_of),
-            "uses": Field("Number of nodes", "1", kind="number", min=1, required=True),
-            "hours": Field("Valid for", "24", kind="select", options=durations),
-            "labels": Field(
+            "node": FormField("Name", node, hint="Leave empty for several nodes.", example="car-7"),
+            "role": FormField(
+                "For", role, kind="select", options=roles, on_value=self._show_fields_of
+            ),
+            "uses": FormField("Number of nodes", "1", kind="number", min=1, required=True),
+            "hours": FormField("Valid for", "24", kind="select", options=durations),
+            "labels": FormField(
                 "Labels, one per line",
                 kind="textarea",
                 rows=2,
                 example="region=north",
                 hint="KEY=VALUE. Jobs choose their nodes by labels.",
             ).classes("form-wide"),
-            "needs_approval": Field(
+            "needs_approval": FormField(
                 "Each node waits for an operator's approval", False, kind="checkbox"
             ).classes("form-wide"),
         }
 
-    def _job_field(self) -> Field:
+    def _job_field(self) -> FormField:
         names = [job.name for job in self._jobs.items]
         options = [("", "Choose a job" if names else "There is no job yet")]
         options += [(name, name) for name in names] + forms.unlisted(self._jobs.total - len(names))
         hint = "A gateway serves one job, and gets the labels that this job requires."
         only = names[0] if len(names) == 1 else ""
-        return Field("Job", only, kind="select", options=options, hint=hint)
+        return FormField("Job", only, kind="select", options=options, hint=hint)
 
     def _show_fields_of(self, role: str) -> None:
         self._of_vehicles.set_visibility(role != GATEWAY_ROLE)

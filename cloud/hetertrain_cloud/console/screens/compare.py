@@ -29,8 +29,8 @@ from hetertrain_cloud.console.widgets.charts import (
     lines,
 )
 from hetertrain_cloud.console.widgets.elements import Region, card, empty, icon, link, tag
-from hetertrain_cloud.console.widgets.forms import Field, unlisted
-from hetertrain_cloud.console.widgets.list_screen import Column, Columns, Table
+from hetertrain_cloud.console.widgets.forms import FormField, unlisted
+from hetertrain_cloud.console.widgets.list_screen import Columns, ListColumn, ListTable
 from hetertrain_cloud.schemas.evaluations import HeadlineShown
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
 from hetertrain_cloud.text import figure_text
@@ -42,15 +42,15 @@ JOBS = 200
 JOBS_MAX = len(COLOURS)
 """There is a colour for each."""
 COLUMNS: Columns[Mapping[str, object]] = (
-    Column("Job", itemgetter("job"), "link"),
-    Column("Result", itemgetter("result"), "pill"),
-    Column("Headline metric", itemgetter("title")),
-    Column("Best", itemgetter("best"), "link"),
-    Column("Coverage", itemgetter("coverage"), "link", phone=False),
-    Column("At version", itemgetter("version"), "number", phone=False),
-    Column("Time to best", itemgetter("after"), "seconds"),
-    Column("Data received", itemgetter("received"), "bytes"),
-    Column("Latest", itemgetter("latest"), "link", phone=False),
+    ListColumn("Job", itemgetter("job"), "link"),
+    ListColumn("Result", itemgetter("result"), "pill"),
+    ListColumn("Headline metric", itemgetter("title")),
+    ListColumn("Best", itemgetter("best"), "link"),
+    ListColumn("Coverage", itemgetter("coverage"), "link", phone=False),
+    ListColumn("At version", itemgetter("version"), "number", phone=False),
+    ListColumn("Time to best", itemgetter("after"), "seconds"),
+    ListColumn("Data received", itemgetter("received"), "bytes"),
+    ListColumn("Latest", itemgetter("latest"), "link", phone=False),
 )
 
 
@@ -135,7 +135,7 @@ class Compare:
             if others and len(self._jobs) < JOBS_MAX:
                 options = [("", "choose"), *((name, name) for name in others)]
                 options += unlisted(page.total - len(names))
-                Field("Add a job", kind="select", options=options, on_value=self._add)
+                FormField("Add a job", kind="select", options=options, on_value=self._add)
         self._legend()
         if more := (len(chosen) or page.total) - len(self._jobs):
             text = f"Not shown: {words.many(more, 'more job')}. Remove a job to add another."
@@ -143,7 +143,7 @@ class Compare:
         self._missing = Region(self._show_missing)
         self._notices = Region(evaluations.show_notices, "stack")
         with card("Best versions", "card-flush"):
-            self._table = Table("The best of each job", COLUMNS, key=itemgetter("key"))
+            self._table = ListTable("The best of each job", COLUMNS, key=itemgetter("key"))
         self._grid = Region(self._make_charts, "grid")
         self._cut = tag("p", "A triangle marks values beyond the edge of its chart.", "note")
         self._parameters = ParametersCard(view.api)

@@ -13,7 +13,7 @@ from hetertrain_cloud.console.screens.add_node import ROLES, add_node
 from hetertrain_cloud.console.screens.nodes import last_seen, node_cell
 from hetertrain_cloud.console.view import Screen, View, to
 from hetertrain_cloud.console.widgets.elements import button, card, link, switch
-from hetertrain_cloud.console.widgets.list_screen import Action, Column, Columns, List
+from hetertrain_cloud.console.widgets.list_screen import Action, Columns, List, ListColumn
 from hetertrain_cloud.schemas.enrolment_tokens import ClaimShown
 from hetertrain_cloud.schemas.nodes import NodeShown
 from hetertrain_cloud.schemas.pages import Page
@@ -67,30 +67,30 @@ def renewal_advice(node: NodeShown) -> str:
 
 
 PENDING_COLUMNS: Columns[NodeShown] = (
-    Column("Node", lambda node: node_cell(node.name), "link"),
-    Column("Role", lambda node: "gateway" if node.role == "edge" else node.role),
-    Column("Labels", lambda node: words.label_texts(node.labels), "labels"),
-    Column("Enrolment token", lambda each: each.claim, "code", phone=False),
-    Column("Since", lambda each: each.enrolled_at, "ago"),
+    ListColumn("Node", lambda node: node_cell(node.name), "link"),
+    ListColumn("Role", lambda node: "gateway" if node.role == "edge" else node.role),
+    ListColumn("Labels", lambda node: words.label_texts(node.labels), "labels"),
+    ListColumn("Enrolment token", lambda each: each.claim, "code", phone=False),
+    ListColumn("Since", lambda each: each.enrolled_at, "ago"),
 )
 CLAIM_COLUMNS: Columns[ClaimShown] = (
-    Column("For", token_audience, "link"),
-    Column("State", token_state, "pill"),
-    Column("Labels", lambda claim: words.label_texts(claim.labels), "labels"),
-    Column("Used", used, "bar"),
-    Column("Approval", lambda claim: "needed" if claim.needs_approval else "not needed"),
-    Column("Created by", lambda each: each.created_by, phone=False),
-    Column("Expires", lambda each: each.expires_at, "date"),
+    ListColumn("For", token_audience, "link"),
+    ListColumn("State", token_state, "pill"),
+    ListColumn("Labels", lambda claim: words.label_texts(claim.labels), "labels"),
+    ListColumn("Used", used, "bar"),
+    ListColumn("Approval", lambda claim: "needed" if claim.needs_approval else "not needed"),
+    ListColumn("Created by", lambda each: each.created_by, phone=False),
+    ListColumn("Expires", lambda each: each.expires_at, "date"),
 )
 EXPIRING_COLUMNS: Columns[NodeShown] = (
-    Column("Node", lambda node: node_cell(node.name), "link"),
-    Column("Certificate expires", lambda each: each.expires_at, "date"),
-    Column("Last seen", last_seen, "ago"),
-    Column("What to do", renewal_advice),
+    ListColumn("Node", lambda node: node_cell(node.name), "link"),
+    ListColumn("Certificate expires", lambda each: each.expires_at, "date"),
+    ListColumn("Last seen", last_seen, "ago"),
+    ListColumn("What to do", renewal_advice),
 )
 
 
-class Enrolment:
+class EnrolmentScreen:
     """The screen."""
 
     def __init__(self, view: View) -> None:
@@ -209,7 +209,7 @@ class Enrolment:
 
 async def build(view: View) -> None:
     """Make the screen."""
-    await Enrolment(view).build()
+    await EnrolmentScreen(view).build()
 
 
 SCREEN = Screen("/claims", "Enrolment", build, "claims:read", "Fleet", "Enrolment")

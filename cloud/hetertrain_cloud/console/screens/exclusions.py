@@ -9,7 +9,7 @@ from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.request import Route
 from hetertrain_cloud.console.view import View, to
 from hetertrain_cloud.console.widgets.elements import Region, button, card, link, tag
-from hetertrain_cloud.console.widgets.forms import Field
+from hetertrain_cloud.console.widgets.forms import FormField
 from hetertrain_cloud.schemas.jobs import ExcludedShown, JobShown
 from hetertrain_core.base.url_paths import url_path
 
@@ -23,7 +23,7 @@ class ExcludedVehicles:
         with card("Excluded vehicles"):
             self._list = Region(self._draw, "stack")
             if view.may("jobs:write"):
-                self._node = Field("Vehicle", example="car-4")
+                self._node = FormField("Vehicle", example="car-4")
                 with tag("div", "", "row"):
                     button("Exclude", partial(self._send, routes.exclude_nodes, "excluded"))
                     button("Include", partial(self._send, routes.include_nodes, "included"))

@@ -8,7 +8,7 @@ from hetertrain_cloud.console.screens import shards
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.view import Screen, View, to
 from hetertrain_cloud.console.widgets.elements import card, link, tag
-from hetertrain_cloud.console.widgets.list_screen import Column, Columns, List
+from hetertrain_cloud.console.widgets.list_screen import Columns, List, ListColumn
 from hetertrain_cloud.schemas.fleet import GatewayShown
 from hetertrain_cloud.text import node_text
 from hetertrain_cloud.text.description import counts
@@ -41,16 +41,16 @@ def uplink(gateway: GatewayShown) -> str | None:
 
 
 COLUMNS: Columns[GatewayShown] = (
-    Column("Gateway", lambda gateway: node_cell(gateway.name), "link"),
-    Column("Status", node_text.gateway_state, "pill"),
-    Column("Nodes", members, "link"),
-    Column("Link", uplink, phone=False),
-    Column("Backlog", node_text.gateway_backlog),
-    Column("Version", node_text.gateway_version, phone=False),
-    Column("From its nodes", lambda each: each.cell_bytes_up, "bytes", phone=False),
-    Column("To the cloud", lambda each: each.bytes_up, "bytes", phone=False),
-    Column("From the cloud", lambda each: each.bytes_down, "bytes", phone=False),
-    Column("Last seen", lambda each: "now" if each.is_online else each.seen_at, "ago"),
+    ListColumn("Gateway", lambda gateway: node_cell(gateway.name), "link"),
+    ListColumn("Status", node_text.gateway_state, "pill"),
+    ListColumn("Nodes", members, "link"),
+    ListColumn("Link", uplink, phone=False),
+    ListColumn("Backlog", node_text.gateway_backlog),
+    ListColumn("Version", node_text.gateway_version, phone=False),
+    ListColumn("From its nodes", lambda each: each.cell_bytes_up, "bytes", phone=False),
+    ListColumn("To the cloud", lambda each: each.bytes_up, "bytes", phone=False),
+    ListColumn("From the cloud", lambda each: each.bytes_down, "bytes", phone=False),
+    ListColumn("Last seen", lambda each: "now" if each.is_online else each.seen_at, "ago"),
 )
 
 

@@ -41,8 +41,8 @@ from hetertrain_cloud.console.widgets.elements import (
     stats,
     tag,
 )
-from hetertrain_cloud.console.widgets.forms import Field
-from hetertrain_cloud.console.widgets.list_screen import Column, Columns, Table, buttons
+from hetertrain_cloud.console.widgets.forms import FormField
+from hetertrain_cloud.console.widgets.list_screen import Columns, ListColumn, ListTable, buttons
 from hetertrain_cloud.console.widgets.specification import form_of, without_defaults, written
 from hetertrain_cloud.schemas.evaluations import EvaluationShown
 from hetertrain_cloud.schemas.jobs import JobShown, PartShown
@@ -56,21 +56,21 @@ CURVE_SECONDS = 6.0
 LAGS_SHOWN = 12
 FITTED, ALL_VALUES = "fitted", "all"
 RECORDING: Columns[Mapping[str, object]] = (
-    Column("State", itemgetter("meaning")),
-    Column("Code", itemgetter("code")),
-    Column("Vehicles", itemgetter("num"), "number"),
+    ListColumn("State", itemgetter("meaning")),
+    ListColumn("Code", itemgetter("code")),
+    ListColumn("Vehicles", itemgetter("num"), "number"),
 )
 SPLIT: Columns[tuple[PartShown, str]] = (
-    Column("Job", lambda row: row[0].job),
-    Column("Note", lambda row: row[1]),
-    Column("Assigned", lambda row: row[0].vehicles, "number"),
-    Column("Online", lambda row: row[0].online, "number"),
+    ListColumn("Job", lambda row: row[0].job),
+    ListColumn("Note", lambda row: row[1]),
+    ListColumn("Assigned", lambda row: row[0].vehicles, "number"),
+    ListColumn("Online", lambda row: row[0].online, "number"),
 )
 ON_NODES: Columns[Mapping[str, object]] = (
-    Column("Metric", itemgetter("title")),
-    Column("Version", itemgetter("version"), "number"),
-    Column("Fleet", itemgetter("mean"), "link"),
-    Column("Range over nodes", itemgetter("range")),
+    ListColumn("Metric", itemgetter("title")),
+    ListColumn("Version", itemgetter("version"), "number"),
+    ListColumn("Fleet", itemgetter("mean"), "link"),
+    ListColumn("Range over nodes", itemgetter("range")),
 )
 
 
@@ -155,7 +155,7 @@ class Curves:
             with tag("div", "", "row"):
                 self._title = Region[str](lambda text: tag("h2", text))
                 with tag("div", "", "row row-end") as self._menus:
-                    self._metric = Field("Metric", kind="select", on_value=self._redraw)
+                    self._metric = FormField("Metric", kind="select", on_value=self._redraw)
                     self._across = axis_field(self._redraw)
                     self._scale = scale_field(self._redraw)
             self._verdict = Region[str](lambda text: text and tag("strong", text), "stack")
@@ -196,15 +196,15 @@ class Curves:
         self._note.show(note if metric in self._names[:1] else "")
 
 
-def axis_field(on_value: Callable[[str], object]) -> Field:
+def axis_field(on_value: Callable[[str], object]) -> FormField:
     """Return the menu of what curves are drawn over."""
-    return Field("Over", TIME, kind="select", options=list(ACROSS.items()), on_value=on_value)
+    return FormField("Over", TIME, kind="select", options=list(ACROSS.items()), on_value=on_value)
 
 
-def scale_field(on_value: Callable[[str], object]) -> Field:
+def scale_field(on_value: Callable[[str], object]) -> FormField:
     """Return the menu of which values a chart's scale must hold."""
     options = [(FITTED, "trained versions"), (ALL_VALUES, "all values")]
-    return Field("Scale", FITTED, kind="select", options=options, on_value=on_value)
+    return FormField("Scale", FITTED, kind="select", options=options, on_value=on_value)
 
 
 async def build(view: View) -> None:
@@ -275,7 +275,7 @@ async def build(view: View) -> None:
     spread = SpreadCard(view) if view.may("versions:read") else None
     groups = LabelResults(view, name) if view.may("versions:read") else None
     with card("Latest evaluation on the nodes' own data", "card-flush") as own_data:
-        on_nodes = Table("Metrics on the nodes' own data", ON_NODES, key=itemgetter("metric"))
+        on_nodes = ListTable("Metrics on the nodes' own data", ON_NODES, key=itemgetter("metric"))
     with tag("div", "", "grid"):
         with card("Vehicles"):
             work = Region[dict[str, int]](partial(show_work, name))
@@ -283,11 +283,11 @@ async def build(view: View) -> None:
         with card("Update staleness") as lag_card:
             lags = Chart()
     with card("Vehicles by job", "card-flush") as split_card:
-        split = Table(
+        split = ListTable(
             "The running jobs that compete for these vehicles", SPLIT, key=lambda row: row[0].job
         )
     with card("Recording", "card-flush") as recording_card:
-        recording = Table("Recording status of the vehicles", RECORDING, key=itemgetter("code"))
+        recording = ListTable("Recording status of the vehicles", RECORDING, key=itemgetter("code"))
         span = Region(facts, "card-foot")
     parameters = Parameters(view, name)
     specification = specification_card(view, url_path("jobs", name))

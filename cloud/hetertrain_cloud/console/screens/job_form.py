@@ -23,11 +23,11 @@ from hetertrain_cloud.console.widgets.elements import (
     tag,
     with_code,
 )
-from hetertrain_cloud.console.widgets.forms import Dialog, Field, focus_faulty, unlisted
+from hetertrain_cloud.console.widgets.forms import Dialog, FormField, focus_faulty, unlisted
 from hetertrain_cloud.console.widgets.specification import (
     BASICS,
     SECTIONS,
-    Form,
+    JobFormFields,
     Option,
     Specification,
     basic_names,
@@ -76,7 +76,7 @@ ABOUT = {
 """The option that a refusal's code is about."""
 
 
-def errors_of(problem: ProblemAnswer, form: Form) -> dict[str, str]:
+def errors_of(problem: ProblemAnswer, form: JobFormFields) -> dict[str, str]:
     """Return why the API refused, by option."""
     about = {ABOUT[problem.code]: problem.detail} if problem.code in ABOUT else {}
     return refusals(problem.errors, form.options) | about
@@ -96,7 +96,7 @@ class SpecificationForm:
 
     def __init__(
         self,
-        form: Form,
+        form: JobFormFields,
         specification: Specification,
         *,
         is_running: bool = False,
@@ -108,7 +108,7 @@ class SpecificationForm:
         """What the fields were last filled from."""
         self.template = specification
         """The options that the user's changes are made to."""
-        self._fields: dict[str, Field] = {}
+        self._fields: dict[str, FormField] = {}
         entries = entries_of(specification, form.options)
         self._folds: dict[Section, Element] = {}
         switch("Editor", (FORM, TOML), self._switch)
@@ -125,7 +125,7 @@ class SpecificationForm:
         self._unfold()
         with card() as self._toml_side:
             hint = "Unset options keep their defaults. 'hetertrain job create' takes the same file."
-            self._text = Field("Specification", kind="textarea", rows=16, hint=hint)
+            self._text = FormField("Specification", kind="textarea", rows=16, hint=hint)
             with tag("details"):
                 tag("summary", "All options")
                 facts({o.name: hint_of(o, is_running=is_running) for o in form.options.values()})
@@ -180,7 +180,7 @@ class SpecificationForm:
         self._unfold()
 
     @property
-    def fields(self) -> list[Field]:
+    def fields(self) -> list[FormField]:
         """The fields that are seen, from the top down."""
         return [self._text] if self._is_toml else list(self._fields.values())
 
@@ -228,7 +228,7 @@ class SpecificationForm:
             for name in names:
                 self._fields[name] = self._field(self._form.options[name], entries[name])
 
-    def _field(self, option: Option, entry: str | bool) -> Field:
+    def _field(self, option: Option, entry: str | bool) -> FormField:
         more: dict[str, Any] = {"required": True} if option.is_required else {}
         if option.kind == "choice":
             unset = [] if option.default else [("", "not set")]
@@ -242,7 +242,7 @@ class SpecificationForm:
         is_long = option.kind in ("lines", "pairs")
         if is_long:
             more["rows"] = 2
-        field = Field(
+        field = FormField(
             option.label,
             entry,
             kind=KINDS.get(option.kind, "text"),
@@ -287,7 +287,7 @@ def copy_field(
     ]
     hint = "A copy has that job's code, initial model and options, but none of its versions."
     with section("Copy", "To sign and upload new code, run `hetertrain job create --task`."):
-        field = Field(
+        field = FormField(
             "Job to copy",
             chosen,
             kind="select",
@@ -315,7 +315,7 @@ async def build_new(view: View) -> None:
     view.head("New job")
     with section("Name", "You can't change the name later."), tag("div", "", "form"):
         hint = "Letters, digits, dots, dashes and underscores."
-        name = Field("Name of the job", required=True, hint=hint, example="driving")
+        name = FormField("Name of the job", required=True, hint=hint, example="driving")
     copy_field(jobs, total, copied, lambda job: written.use(job))  # noqa: PLW0108  # below
     written = SpecificationForm(form, {})
     if copied:
@@ -432,7 +432,7 @@ def refuse(
     written: SpecificationForm,
     errors: dict[str, str],
     problem: ProblemAnswer | None = None,
-    *others: Field,
+    *others: FormField,
 ) -> None:
     """Show what is wrong with a form, and go to the first error."""
     written.complain(errors)

@@ -10,7 +10,7 @@ from hetertrain_cloud.console import words
 from hetertrain_cloud.console.cards import evaluations
 from hetertrain_cloud.console.view import Screen, View, link_cell, tabs, to
 from hetertrain_cloud.console.widgets.elements import Stat, callout, card, link, tag
-from hetertrain_cloud.console.widgets.list_screen import Action, Column, Columns, List
+from hetertrain_cloud.console.widgets.list_screen import Action, Columns, List, ListColumn
 from hetertrain_cloud.schemas.jobs import JobLive, JobShown
 from hetertrain_cloud.text import figure_text, job_text, release_text
 from hetertrain_core.base.url_paths import url_path
@@ -194,12 +194,12 @@ def job_tabs(view: View, name: str) -> None:
 
 
 COLUMNS: Columns[JobShown] = (
-    Column("Job", lambda job: link_cell("jobs", job.name), "link"),
-    Column("State", job_text.state, "pill"),
-    Column("Status", lambda job: status(job)[0]),
-    Column("Version", lambda each: each.version, "number"),
-    Column("Latest metrics", latest_cell, "link"),
-    Column("Vehicles online", job_text.vehicles_online),
+    ListColumn("Job", lambda job: link_cell("jobs", job.name), "link"),
+    ListColumn("State", job_text.state, "pill"),
+    ListColumn("Status", lambda job: status(job)[0]),
+    ListColumn("Version", lambda each: each.version, "number"),
+    ListColumn("Latest metrics", latest_cell, "link"),
+    ListColumn("Vehicles online", job_text.vehicles_online),
 )
 
 

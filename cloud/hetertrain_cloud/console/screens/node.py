@@ -31,8 +31,8 @@ from hetertrain_cloud.console.widgets.elements import (
     tag,
     with_code,
 )
-from hetertrain_cloud.console.widgets.forms import Dialog, Field
-from hetertrain_cloud.console.widgets.list_screen import Action, Column, Columns, List, buttons
+from hetertrain_cloud.console.widgets.forms import Dialog, FormField
+from hetertrain_cloud.console.widgets.list_screen import Action, Columns, List, ListColumn, buttons
 from hetertrain_cloud.schemas.jobs import RefusalPage
 from hetertrain_cloud.schemas.nodes import (
     Check,
@@ -94,8 +94,8 @@ def event(happened: Happening) -> dict[str, str]:
 
 
 EVENTS: Columns[Happening] = (
-    Column("Event", event, "pill"),
-    Column("When", lambda each: each.at, "ago"),
+    ListColumn("Event", event, "pill"),
+    ListColumn("When", lambda each: each.at, "ago"),
 )
 
 
@@ -466,7 +466,7 @@ class OneNode:
         # What is seen now is changed, not what a colleague has made of it since.
         revision = self._node.revision
         with Dialog(self._view, f"Labels of {self._name}") as dialog:
-            field = Field(
+            field = FormField(
                 "One per line, KEY=VALUE",
                 "\n".join(words.label_texts(self._node.labels)),
                 kind="textarea",

@@ -22,15 +22,15 @@ from hetertrain_cloud.console.widgets.elements import (
 )
 from hetertrain_cloud.schemas.nodes import NodeContribution, NodeRecording
 from hetertrain_core.base.url_paths import url_path
-from hetertrain_core.protocol.rules.recording import Status
+from hetertrain_core.protocol.rules.recording import RecordingStatus
 
 TONES: dict[str, Tone] = {
-    Status.ENOUGH: "good",
-    Status.COLLECTING: "busy",
-    Status.CONDITION_UNMET: "busy",
-    Status.NOT_ALLOWED: "warning",
-    Status.SIGNALS_MISSING: "warning",
-    Status.DISK_FULL: "bad",
+    RecordingStatus.ENOUGH: "good",
+    RecordingStatus.COLLECTING: "busy",
+    RecordingStatus.CONDITION_UNMET: "busy",
+    RecordingStatus.NOT_ALLOWED: "warning",
+    RecordingStatus.SIGNALS_MISSING: "warning",
+    RecordingStatus.DISK_FULL: "bad",
 }
 
 

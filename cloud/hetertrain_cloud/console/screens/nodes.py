@@ -26,8 +26,14 @@ from hetertrain_cloud.console.widgets.elements import (
     shares,
     tag,
 )
-from hetertrain_cloud.console.widgets.forms import Dialog, Field
-from hetertrain_cloud.console.widgets.list_screen import Column, Columns, Filter, List, Options
+from hetertrain_cloud.console.widgets.forms import Dialog, FormField
+from hetertrain_cloud.console.widgets.list_screen import (
+    Columns,
+    List,
+    ListColumn,
+    ListFilter,
+    Options,
+)
 from hetertrain_cloud.schemas.fleet import Fleet, Position
 from hetertrain_cloud.schemas.jobs import JobPage
 from hetertrain_cloud.schemas.nodes import NodeShown
@@ -41,16 +47,16 @@ JOBS = 200
 COUNT_SECONDS = 5.0
 NOTHING = ("No node yet", "A node joins with an enrolment token.", to("/claims"), "Add a node")
 FILTERS = (
-    Filter("contains", "Name contains", "search"),
-    Filter("state", "Enrolment"),
-    Filter("role", "Role", options=(("vehicle", "vehicles"), ("edge", "gateways"))),
-    Filter("doing", "Status", write=words.label),
-    Filter("held_by", "Blocked by rule"),
-    Filter("tier", "Bandwidth class"),
-    Filter("cell", "Connected to"),
-    Filter("job", "Job"),
-    Filter("label", "Label"),
-    Filter("software", "Software"),
+    ListFilter("contains", "Name contains", "search"),
+    ListFilter("state", "Enrolment"),
+    ListFilter("role", "Role", options=(("vehicle", "vehicles"), ("edge", "gateways"))),
+    ListFilter("doing", "Status", write=words.label),
+    ListFilter("held_by", "Blocked by rule"),
+    ListFilter("tier", "Bandwidth class"),
+    ListFilter("cell", "Connected to"),
+    ListFilter("job", "Job"),
+    ListFilter("label", "Label"),
+    ListFilter("software", "Software"),
 )
 
 
@@ -90,29 +96,29 @@ def release_cell(node: NodeShown) -> dict[str, str] | None:
 
 
 COLUMNS: Columns[NodeShown] = (
-    Column("Node", lambda node: node_cell(node.name), "link", sort="name"),
-    Column("Status", node_text.state, "pill"),
-    Column("Release", release_cell, "link"),
-    Column("Bandwidth class", lambda node: node.live and node.live.tier),
-    Column("Connected to", lambda node: node.live and cell_cell(node.live.cell), "link"),
-    Column("Labels", lambda node: words.label_texts(node.labels), "labels", phone=False),
-    Column("Software", lambda node: node.software, phone=False),
-    Column("Training version", node_text.version, "number", sort="version", phone=False),
-    Column(
+    ListColumn("Node", lambda node: node_cell(node.name), "link", sort="name"),
+    ListColumn("Status", node_text.state, "pill"),
+    ListColumn("Release", release_cell, "link"),
+    ListColumn("Bandwidth class", lambda node: node.live and node.live.tier),
+    ListColumn("Connected to", lambda node: node.live and cell_cell(node.live.cell), "link"),
+    ListColumn("Labels", lambda node: words.label_texts(node.labels), "labels", phone=False),
+    ListColumn("Software", lambda node: node.software, phone=False),
+    ListColumn("Training version", node_text.version, "number", sort="version", phone=False),
+    ListColumn(
         "Updates",
         lambda node: node.live and node.live.updates,
         "number",
         sort="updates",
         phone=False,
     ),
-    Column(
+    ListColumn(
         "Sent recently",
         lambda node: node.live and node.live.bytes_up,
         "bytes",
         sort="bytes_up",
         phone=False,
     ),
-    Column("Last seen", last_seen, "ago", sort="seen"),
+    ListColumn("Last seen", last_seen, "ago", sort="seen"),
 )
 
 
@@ -259,7 +265,7 @@ class Nodes:
 
     def _save(self) -> None:
         with Dialog(self._view, "Save this filter") as dialog:
-            name = Field("Name", example="charging in the north", required=True)
+            name = FormField("Name", example="charging in the north", required=True)
 
         async def keep() -> None:
             chosen = str(name.value).strip()
@@ -279,8 +285,8 @@ class Nodes:
     def _label(self) -> None:
         nodes = self._chosen.names
         with Dialog(self._view, f"Set a label on {words.many(len(nodes), 'node')}") as dialog:
-            key = Field("Label", example="region", required=True)
-            value = Field("Value", hint="Leave empty to remove the label.", example="north")
+            key = FormField("Label", example="region", required=True)
+            value = FormField("Value", hint="Leave empty to remove the label.", example="north")
 
         async def done() -> None:
             name = str(key.value).strip()

@@ -177,7 +177,7 @@ def show_reasons(counts: Fleet) -> None:
         )
 
 
-class Overview:
+class OverviewScreen:
     """The screen."""
 
     def __init__(self, view: View) -> None:
@@ -264,7 +264,7 @@ class Overview:
 
 async def build(view: View) -> None:
     """Make the screen."""
-    await Overview(view).build()
+    await OverviewScreen(view).build()
 
 
 SCREEN = Screen("/", "Overview", build, "jobs:read", "Overview", "Overview")

@@ -27,8 +27,8 @@ from hetertrain_cloud.console.widgets.elements import (
     stats,
     tag,
 )
-from hetertrain_cloud.console.widgets.forms import Dialog, Field
-from hetertrain_cloud.console.widgets.list_screen import Action, Column, Columns, List, buttons
+from hetertrain_cloud.console.widgets.forms import Dialog, FormField
+from hetertrain_cloud.console.widgets.list_screen import Action, Columns, List, ListColumn, buttons
 from hetertrain_cloud.decisions.private_estimates import Bin, ColumnFigures, MetricFigures
 from hetertrain_cloud.schemas.queries import (
     EvaluationAsked,
@@ -62,12 +62,12 @@ def _name(question: QuestionListed) -> dict[str, str]:
 
 
 COLUMNS: Columns[QuestionListed] = (
-    Column("Query", _name, "link"),
-    Column("State", query_text.state, "pill"),
-    Column("Replies", query_text.progress),
-    Column("ε", query_text.epsilon),
-    Column("Key holder", lambda each: each.key_holder, phone=False),
-    Column("Created", lambda each: each.created_at, "ago"),
+    ListColumn("Query", _name, "link"),
+    ListColumn("State", query_text.state, "pill"),
+    ListColumn("Replies", query_text.progress),
+    ListColumn("ε", query_text.epsilon),
+    ListColumn("Key holder", lambda each: each.key_holder, phone=False),
+    ListColumn("Created", lambda each: each.created_at, "ago"),
 )
 
 
@@ -112,29 +112,31 @@ def new_query(view: View) -> None:
     number: dict[str, Any] = {"kind": "number", "step": "any"}
     with Dialog(view, "New query", is_wide=True) as dialog, tag("div", "", "form"):
         fields = {
-            "file": Field(
+            "file": FormField(
                 "File",
                 example="trips.csv",
                 hint="A table, a log or recordings:JOB. Owners must allow it.",
                 required=True,
             ),
-            "epsilon": Field("ε", "1", hint="Each vehicle spends it permanently.", **number),
-            "columns": Field(
+            "epsilon": FormField("ε", "1", hint="Each vehicle spends it permanently.", **number),
+            "columns": FormField(
                 "Columns, one per line",
                 kind="textarea",
                 example="metres=0:2000",
                 hint="NAME=LOW:HIGH. Values are clamped to these bounds.",
             ),
-            "labels": Field(
+            "labels": FormField(
                 "Labels, one per line", kind="textarea", hint="KEY=VALUE. Empty: all vehicles."
             ),
-            "bins": Field("Bins", "10", **number),
-            "rows_cap": Field("Maximum rows per vehicle", "1000", **number),
-            "hours": Field("Time limit in hours", "24", **number),
-            "enough": Field("Close after this many answers", hint="Empty: wait for all.", **number),
-            "vehicles_min": Field("Minimum answers for a result", "20", **number),
-            "key_holder": Field("Key holder", hint="Empty: the cloud's own, which is trusted."),
-            "name": Field("Name", hint="Empty: a random one."),
+            "bins": FormField("Bins", "10", **number),
+            "rows_cap": FormField("Maximum rows per vehicle", "1000", **number),
+            "hours": FormField("Time limit in hours", "24", **number),
+            "enough": FormField(
+                "Close after this many answers", hint="Empty: wait for all.", **number
+            ),
+            "vehicles_min": FormField("Minimum answers for a result", "20", **number),
+            "key_holder": FormField("Key holder", hint="Empty: the cloud's own, which is trusted."),
+            "name": FormField("Name", hint="Empty: a random one."),
         }
 
     _review(view, dialog, fields, routes.preview_query(), routes.create_query())
@@ -146,13 +148,17 @@ def new_evaluation(view: View, job: str, version: int) -> None:
     title = f"Evaluate version {version:,} in the vehicles"
     with Dialog(view, title, is_wide=True) as dialog, tag("div", "", "form"):
         fields = {
-            "metric": Field("Metric", hint="Empty: the job's headline metric."),
-            "bounds": Field("Bounds", example="0:5", hint="LOW:HIGH. Empty: the job's."),
-            "epsilon": Field("ε", hint="It adds to the job's. Empty: the job's reserve.", **number),
-            "seconds": Field("Seconds for each answer", hint="Empty: the job's.", **number),
-            "hours": Field("Time limit in hours", "72", **number),
-            "enough": Field("Close after this many answers", hint="Empty: wait for all.", **number),
-            "labels": Field(
+            "metric": FormField("Metric", hint="Empty: the job's headline metric."),
+            "bounds": FormField("Bounds", example="0:5", hint="LOW:HIGH. Empty: the job's."),
+            "epsilon": FormField(
+                "ε", hint="It adds to the job's. Empty: the job's reserve.", **number
+            ),
+            "seconds": FormField("Seconds for each answer", hint="Empty: the job's.", **number),
+            "hours": FormField("Time limit in hours", "72", **number),
+            "enough": FormField(
+                "Close after this many answers", hint="Empty: wait for all.", **number
+            ),
+            "labels": FormField(
                 "Labels, one per line", kind="textarea", hint="KEY=VALUE. Empty: all vehicles."
             ),
         }
@@ -163,7 +169,7 @@ def new_evaluation(view: View, job: str, version: int) -> None:
 def _review(
     view: View,
     dialog: Dialog,
-    fields: dict[str, Field],
+    fields: dict[str, FormField],
     estimate: Request[QuestionPreview],
     create: Request[QuestionShown],
 ) -> None:
@@ -194,7 +200,7 @@ def _review(
     dialog.buttons("Show the expected errors", review)
 
 
-def _read(fields: dict[str, Field]) -> dict[str, Any] | None:
+def _read(fields: dict[str, FormField]) -> dict[str, Any] | None:
     """Return a form as the API takes it; None: a field says what is wrong with it."""
     body: dict[str, Any] = {}
     for name, field in fields.items():

@@ -10,7 +10,7 @@ from hetertrain_cloud.console.screens.jobs import job_tabs
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 from hetertrain_cloud.console.widgets.elements import Region, card, link, tag, with_code
-from hetertrain_cloud.console.widgets.list_screen import Column, Columns, Filter, List
+from hetertrain_cloud.console.widgets.list_screen import Columns, List, ListColumn, ListFilter
 from hetertrain_cloud.schemas.jobs import ReasonShown, RefusalPage, RefusalShown
 from hetertrain_cloud.schemas.pages import Page
 from hetertrain_core.base.url_paths import url_path
@@ -32,13 +32,13 @@ def reason(refusal: RefusalShown) -> dict[str, str]:
 
 
 COLUMNS: Columns[RefusalShown] = (
-    Column("Node", lambda each: each.node and node_cell(each.node), "link"),
-    Column("Reason", reason, "pill"),
-    Column("Outcome", lambda each: OUTCOMES.get(each.outcome, each.outcome)),
-    Column("Times", lambda each: each.count, "number"),
-    Column("Base version", lambda each: each.base_version, "number", phone=False),
-    Column("Details", lambda each: each.detail, phone=False),
-    Column("When", lambda each: each.at, "date"),
+    ListColumn("Node", lambda each: each.node and node_cell(each.node), "link"),
+    ListColumn("Reason", reason, "pill"),
+    ListColumn("Outcome", lambda each: OUTCOMES.get(each.outcome, each.outcome)),
+    ListColumn("Times", lambda each: each.count, "number"),
+    ListColumn("Base version", lambda each: each.base_version, "number", phone=False),
+    ListColumn("Details", lambda each: each.detail, phone=False),
+    ListColumn("When", lambda each: each.at, "date"),
 )
 
 
@@ -84,8 +84,8 @@ async def build(view: View) -> None:
             key=lambda each: each.number,
             nothing=("Nothing was refused", "Every update received was usable."),
             filters=(
-                Filter("node", "Exact name of a node", "search"),
-                Filter("reason", "Reason", write=words.label),
+                ListFilter("node", "Exact name of a node", "search"),
+                ListFilter("reason", "Reason", write=words.label),
             ),
             on_page=show,
             is_log=True,

@@ -32,8 +32,8 @@ from hetertrain_cloud.console.widgets.elements import (
     state_pill,
     tag,
 )
-from hetertrain_cloud.console.widgets.forms import Dialog, Field
-from hetertrain_cloud.console.widgets.list_screen import Column, Columns, List, Table
+from hetertrain_cloud.console.widgets.forms import Dialog, FormField
+from hetertrain_cloud.console.widgets.list_screen import Columns, List, ListColumn, ListTable
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, first_sentence
 from hetertrain_cloud.decisions.lifecycle import ENDED, OFFERED, Phase
 from hetertrain_cloud.schemas.jobs import JobShown
@@ -98,30 +98,30 @@ def offer_cell(release: ReleaseShown) -> dict[str, str] | None:
 
 
 COLUMNS: Columns[ReleaseShown] = (
-    Column("Release", lambda each: link_cell("releases", each.name), "link"),
-    Column("State", release_text.state, "pill"),
-    Column("In production", production_cell, "figure"),
-    Column("Job", job_cell, "link"),
-    Column("Version", lambda each: each.version, "number"),
-    Column("Offered to", offer_cell, "link"),
-    Column("Passed", release_text.num_passed, "number"),
-    Column("Unchecked", lambda each: each.unchecked, "number"),
-    Column("Failed", lambda each: each.worse, "number"),
-    Column("Created", lambda each: each.created_at, "ago"),
+    ListColumn("Release", lambda each: link_cell("releases", each.name), "link"),
+    ListColumn("State", release_text.state, "pill"),
+    ListColumn("In production", production_cell, "figure"),
+    ListColumn("Job", job_cell, "link"),
+    ListColumn("Version", lambda each: each.version, "number"),
+    ListColumn("Offered to", offer_cell, "link"),
+    ListColumn("Passed", release_text.num_passed, "number"),
+    ListColumn("Unchecked", lambda each: each.unchecked, "number"),
+    ListColumn("Failed", lambda each: each.worse, "number"),
+    ListColumn("Created", lambda each: each.created_at, "ago"),
 )
 VEHICLES: Columns[VehicleShown] = (
-    Column("Vehicle", lambda each: node_cell(each.name), "link"),
-    Column("Recent value", recent_text),
-    Column("State", release_text.vehicle_state, "pill"),
-    Column("Result", release_text.verdict, "pill"),
-    Column("Ratio", release_text.vehicle_ratio),
-    Column("Reason", lambda each: each.why),
-    Column("Reports", lambda each: each.reports, "number"),
-    Column("Mean of all reports", lambda each: figure_text.listed(each.metrics)),
+    ListColumn("Vehicle", lambda each: node_cell(each.name), "link"),
+    ListColumn("Recent value", recent_text),
+    ListColumn("State", release_text.vehicle_state, "pill"),
+    ListColumn("Result", release_text.verdict, "pill"),
+    ListColumn("Ratio", release_text.vehicle_ratio),
+    ListColumn("Reason", lambda each: each.why),
+    ListColumn("Reports", lambda each: each.reports, "number"),
+    ListColumn("Mean of all reports", lambda each: figure_text.listed(each.metrics)),
 )
 CONTRIBUTORS: Columns[tuple[str, float]] = (
-    Column("Node", lambda row: node_cell(row[0]), "link"),
-    Column("Share of the work", lambda row: share_cell(row[1]), "bar"),
+    ListColumn("Node", lambda row: node_cell(row[0]), "link"),
+    ListColumn("Share of the work", lambda row: share_cell(row[1]), "bar"),
 )
 NOTHING = (
     "No release yet",
@@ -202,7 +202,7 @@ async def roll_back(view: View, changed: Callable[[], Awaitable[object]], name: 
         tag("p", "Vehicles stop using it as soon as their owners' rules allow.")
         if fallback:
             tag("p", words.sentence(fallback))
-        reason = Field("Reason", required=True)
+        reason = FormField("Reason", required=True)
 
     async def do() -> None:
         request = routes.roll_back_release(name, body={"reason": str(reason.value)})
@@ -373,7 +373,7 @@ def _vehicle_columns(release: ReleaseStory) -> Columns[VehicleShown]:
     status = release.canary or release.shadow
     if not (status.is_disagreement if status else release.watch.startswith(DISAGREEMENT)):
         return VEHICLES
-    own = Column("Disagreement", release_text.vehicle_disagreement)
+    own = ListColumn("Disagreement", release_text.vehicle_disagreement)
     return [own if each.label == "Ratio" else each for each in VEHICLES]
 
 
@@ -432,7 +432,7 @@ async def build_one(view: View) -> None:
     with card("Details"):
         about = Region(show_facts)
     with card("Contributors", "card-flush"):
-        contributors = Table("Contributors by share", CONTRIBUTORS, key=lambda row: row[0])
+        contributors = ListTable("Contributors by share", CONTRIBUTORS, key=lambda row: row[0])
         contributors.show(list(origin.contributors.items()))
         if more := origin.num_contributors - len(origin.contributors):
             tag("p", f"Not listed: {words.many(more, 'more contributor')}.", "card-foot muted")

@@ -9,17 +9,17 @@ from hetertrain_cloud.client.request import Route
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.console.widgets.elements import card
-from hetertrain_cloud.console.widgets.list_screen import Action, Column, Columns, List
+from hetertrain_cloud.console.widgets.list_screen import Action, Columns, List, ListColumn
 from hetertrain_cloud.schemas.fleet import CellShown
 from hetertrain_cloud.text import depot_text
 
 COLUMNS: Columns[CellShown] = (
-    Column("Shard", lambda cell: node_cell(cell.name), "link"),
-    Column("Status", depot_text.state, "pill"),
-    Column("Address", lambda cell: f"{cell.host}:{cell.port}", "code", phone=False),
-    Column("Sessions", lambda each: each.sessions, "number"),
-    Column("Backlog", depot_text.backlog),
-    Column("Last seen", lambda cell: "now" if cell.is_up else cell.seen_at, "ago"),
+    ListColumn("Shard", lambda cell: node_cell(cell.name), "link"),
+    ListColumn("Status", depot_text.state, "pill"),
+    ListColumn("Address", lambda cell: f"{cell.host}:{cell.port}", "code", phone=False),
+    ListColumn("Sessions", lambda each: each.sessions, "number"),
+    ListColumn("Backlog", depot_text.backlog),
+    ListColumn("Last seen", lambda cell: "now" if cell.is_up else cell.seen_at, "ago"),
 )
 
 

@@ -32,9 +32,9 @@ from hetertrain_cloud.console.widgets.elements import (
 from hetertrain_cloud.console.widgets.list_screen import (
     ROWS,
     Action,
-    Column,
     Columns,
     List,
+    ListColumn,
     buttons,
 )
 from hetertrain_cloud.schemas.evaluations import EvaluationShown, HeadlineShown
@@ -54,14 +54,14 @@ from hetertrain_core.base.url_paths import url_path
 SECONDS = 5.0
 KEPT, ALL = "Kept", "All versions"
 PLAIN: Columns[VersionShown] = (
-    Column("Updates", lambda each: each.num_updates, "number"),
-    Column("Contributors", lambda each: each.num_nodes, "number"),
-    Column("Synchronisation", lambda each: each.sync, "number", phone=False),
+    ListColumn("Updates", lambda each: each.num_updates, "number"),
+    ListColumn("Contributors", lambda each: each.num_nodes, "number"),
+    ListColumn("Synchronisation", lambda each: each.sync, "number", phone=False),
 )
 PRIVATE: Columns[VersionShown] = (
-    Column("Vehicles", lambda each: each.num_nodes, "number"),
-    Column("Epsilon spent", lambda version: figure_text.epsilon(version.privacy)),
-    Column("Key holder", lambda version: figure_text.key_holder(version.privacy)),
+    ListColumn("Vehicles", lambda each: each.num_nodes, "number"),
+    ListColumn("Epsilon spent", lambda version: figure_text.epsilon(version.privacy)),
+    ListColumn("Key holder", lambda version: figure_text.key_holder(version.privacy)),
 )
 
 
@@ -97,15 +97,15 @@ def columns(
         return {"text": f"{value:,}", "href": to(url_path("jobs", job, "versions", value))}
 
     return (
-        Column("Version", number, "link"),
-        Column("Kept", lambda version: kept(version, unsaved()), "pill"),
-        Column(
+        ListColumn("Version", number, "link"),
+        ListColumn("Kept", lambda version: kept(version, unsaved()), "pill"),
+        ListColumn(
             "Metrics",
             lambda v: evaluations.metrics_cell(v.metrics, v.evaluation, headline),
             "link",
         ),
         *(PRIVATE if is_private else PLAIN),
-        Column("Created", lambda each: each.at, "ago"),
+        ListColumn("Created", lambda each: each.at, "ago"),
     )
 
 
@@ -261,30 +261,30 @@ def share_cell(value: float) -> dict[str, object]:
 
 
 RESULTS: Columns[ResultShown] = (
-    Column("Node", lambda each: node_cell(each.node), "link"),
-    Column("Examples", lambda each: each.examples, "number"),
-    Column("Agreement", lambda each: figure_text.number(each.agreement)),
-    Column("Problem", lambda each: each.problem or (each.outlier.text if each.outlier else "")),
+    ListColumn("Node", lambda each: node_cell(each.node), "link"),
+    ListColumn("Examples", lambda each: each.examples, "number"),
+    ListColumn("Agreement", lambda each: figure_text.number(each.agreement)),
+    ListColumn("Problem", lambda each: each.problem or (each.outlier.text if each.outlier else "")),
 )
 PRIVATE_RESULTS: Columns[ResultShown] = (
-    Column("Query", lambda each: link_cell("questions", each.question or ""), "link"),
-    Column("Vehicles", lambda each: each.node),
-    Column(
+    ListColumn("Query", lambda each: link_cell("questions", each.question or ""), "link"),
+    ListColumn("Vehicles", lambda each: each.node),
+    ListColumn(
         "Metric",
         lambda each: {"text": figure_text.listed(each.metrics), "note": each.basis or ""},
         "link",
     ),
-    Column("Problem", lambda each: each.problem),
+    ListColumn("Problem", lambda each: each.problem),
 )
 CONTRIBUTIONS: Columns[Contribution] = (
-    Column("Node", lambda each: node_cell(each.node), "link"),
-    Column("Share of the version", lambda each: share_cell(each.share), "bar"),
-    Column("Staleness", lambda each: each.lag, "number"),
-    Column("Base version", lambda each: each.base_version, "number"),
+    ListColumn("Node", lambda each: node_cell(each.node), "link"),
+    ListColumn("Share of the version", lambda each: share_cell(each.share), "bar"),
+    ListColumn("Staleness", lambda each: each.lag, "number"),
+    ListColumn("Base version", lambda each: each.base_version, "number"),
 )
 WORK: Columns[Contribution] = (
-    Column("Examples", lambda each: each.examples, "number"),
-    Column("Steps", lambda each: each.steps, "number"),
+    ListColumn("Examples", lambda each: each.examples, "number"),
+    ListColumn("Steps", lambda each: each.steps, "number"),
 )
 """A private job's reports do not include these."""
 

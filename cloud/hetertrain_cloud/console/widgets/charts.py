@@ -328,7 +328,7 @@ def _bar_chart(
 
 
 @dataclass(frozen=True, slots=True)
-class Frame:
+class MapFrame:
     """The part of the world that a map shows: its middle in degrees, and its width."""
 
     east: float = 0.0
@@ -336,7 +336,7 @@ class Frame:
     km: float = 0.0
 
     @classmethod
-    def around(cls, places: Sequence[tuple[float, float]]) -> Frame:
+    def around(cls, places: Sequence[tuple[float, float]]) -> MapFrame:
         """Return a frame that has all of some places (degrees east and north), with a margin."""
         east, north = ([place[axis] for place in places] for axis in (0, 1))
         middle = cls((min(east) + max(east)) / 2, (min(north) + max(north)) / 2)
@@ -378,7 +378,7 @@ class NodeMap(Chart):
 
     def __init__(self) -> None:
         super().__init__("map")
-        self._frame = Frame()
+        self._frame = MapFrame()
 
     def show(self, groups: Mapping[str, tuple[str, Sequence[dict[str, Any]]]]) -> float:
         """Show nodes by what they have in common, with its colour. Return the width of a square in
@@ -386,7 +386,7 @@ class NodeMap(Chart):
         """
         places = [each["value"] for _, nodes in groups.values() for each in nodes]
         if not self._frame.has_all(places):
-            self._frame = Frame.around(places)
+            self._frame = MapFrame.around(places)
         square = round_up(self._frame.km / SQUARES)
         hidden = {"axisLine": {"show": False}, "axisTick": {"show": False}}
         axis = _AXIS | hidden | {"type": "value", "axisLabel": {"show": False}}

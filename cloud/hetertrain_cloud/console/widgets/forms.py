@@ -18,7 +18,7 @@ ABOUT_OWN_PASSWORD = {"password_wrong": "own_password", "guesses_used_up": "own_
 """Refusals that are about the field of the viewer's own password."""
 
 
-class Page(Protocol):
+class DialogHost(Protocol):
     """What dialogs and forms need of the view that shows them."""
 
     @property
@@ -35,7 +35,7 @@ class Page(Protocol):
         """Show a notification."""
 
 
-class Field(Element, component="static/field.js"):
+class FormField(Element, component="static/field.js"):
     """A form's field; ``value`` is what it holds now."""
 
     def __init__(
@@ -101,7 +101,7 @@ class Dialog(Element, component="static/modal.js"):
     """A dialog, to be filled; it is deleted when it is closed."""
 
     def __init__(
-        self, view: Page, title: str, *, is_wide: bool = False, is_open: bool = True
+        self, view: DialogHost, title: str, *, is_wide: bool = False, is_open: bool = True
     ) -> None:
         with view.dialogs():
             super().__init__()
@@ -122,20 +122,20 @@ class Dialog(Element, component="static/modal.js"):
             self.delete()
 
 
-def password_field(label: str) -> Field:
+def password_field(label: str) -> FormField:
     """Return a field for a new password."""
     hint = "At least 12 characters."
-    return Field(label, kind="password", hint=hint, autocomplete="new-password", required=True)
+    return FormField(label, kind="password", hint=hint, autocomplete="new-password", required=True)
 
 
-def own_password_field(label: str = "Your password") -> Field:
+def own_password_field(label: str = "Your password") -> FormField:
     """Return a field for the viewer's own password, which some changes ask for."""
-    return Field(label, kind="password", autocomplete="current-password", required=True)
+    return FormField(label, kind="password", autocomplete="current-password", required=True)
 
 
 def complain(
-    view: Page,
-    fields: Mapping[str, Field],
+    view: DialogHost,
+    fields: Mapping[str, FormField],
     problem: ProblemAnswer,
     about: Mapping[str, str] | None = None,
 ) -> None:
@@ -166,7 +166,7 @@ def complain(
         view.say(words.sentence("; ".join(rest)), is_bad=True)
 
 
-def focus_faulty(fields: Iterable[Field]) -> None:
+def focus_faulty(fields: Iterable[FormField]) -> None:
     """Scroll to the first field with an error."""
     faulty = next((field for field in fields if field.is_faulty), None)
     if faulty is not None:
@@ -179,8 +179,8 @@ def unlisted(count: int) -> list[tuple[str, str]]:
 
 
 async def send[T: BaseModel](
-    view: Page,
-    fields: Mapping[str, Field],
+    view: DialogHost,
+    fields: Mapping[str, FormField],
     request: Request[T],
     *,
     if_match: int | None = None,

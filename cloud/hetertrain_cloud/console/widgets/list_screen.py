@@ -29,7 +29,7 @@ from hetertrain_cloud.console.widgets.elements import (
     link,
     tag,
 )
-from hetertrain_cloud.console.widgets.forms import Field
+from hetertrain_cloud.console.widgets.forms import FormField
 from hetertrain_cloud.schemas.pages import CountedPage, Page
 from hetertrain_cloud.text.description import State
 
@@ -39,7 +39,7 @@ ROWS = 50
 
 
 @dataclass(frozen=True, slots=True)
-class Column[T]:
+class ListColumn[T]:
     """A column of a table."""
 
     label: str
@@ -63,7 +63,7 @@ class Column[T]:
         return time_as_sent(value) if isinstance(value, datetime) else value
 
 
-type Columns[T] = Sequence[Column[T]]
+type Columns[T] = Sequence[ListColumn[T]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ class Action[T]:
 
 
 @dataclass(frozen=True, slots=True)
-class Filter:
+class ListFilter:
     """Something that a list can be filtered by."""
 
     name: str
@@ -92,7 +92,7 @@ class Filter:
     """Writes the chosen value for people."""
 
 
-class Table[T](Element, component="static/table.js"):
+class ListTable[T](Element, component="static/table.js"):
     """A table of items, which may be sorted, chosen and acted on."""
 
     def __init__(
@@ -185,13 +185,13 @@ class Table[T](Element, component="static/table.js"):
             self._busy.discard(key)
 
 
-class Filters:
+class FilterBar:
     """The row above a list: a search field, a menu of filters, and a chip for each that is on.
 
     They begin with what the page's address asks for.
     """
 
-    def __init__(self, view: View, filters: Sequence[Filter], on_change: Handler) -> None:
+    def __init__(self, view: View, filters: Sequence[ListFilter], on_change: Handler) -> None:
         self._view = view
         self._filters = {each.name: each for each in filters}
         self._options = {each.name: each.options for each in filters if each.options}
@@ -208,7 +208,7 @@ class Filters:
             for each in filters:
                 if each.kind == "search":
                     self._field(each, quiet=True, placeholder=each.label)
-            self._menu = Field("Add a filter", kind="select", quiet=True, on_value=self._add)
+            self._menu = FormField("Add a filter", kind="select", quiet=True, on_value=self._add)
             self._chips = Region(self._show_chips, "row")
         self.offer({})
 
@@ -229,12 +229,12 @@ class Filters:
         chosen = {n: v for n, v in self.given.items() if self._filters[n].kind == "select"}
         self._chips.show((chosen, [each for each in self._typed if each.name in self._open]))
 
-    def _field(self, each: Filter, **props: Any) -> Field:
+    def _field(self, each: ListFilter, **props: Any) -> FormField:
         def change(value: str) -> Any:
             return self._set(each.name, str(value).strip())
 
         asked = self.asked[each.name]
-        return Field(each.label, asked, kind=each.kind, on_value=change, **props)
+        return FormField(each.label, asked, kind=each.kind, on_value=change, **props)
 
     def _add(self, chosen: str) -> Any:
         self._menu.set("")
@@ -255,7 +255,7 @@ class Filters:
         self._open.discard(name)
         return self._set(name, "")
 
-    def _show_chips(self, shown: tuple[dict[str, str], list[Filter]]) -> None:
+    def _show_chips(self, shown: tuple[dict[str, str], list[ListFilter]]) -> None:
         chosen, typed = shown
         for name, value in chosen.items():
             which = self._filters[name]
@@ -289,7 +289,7 @@ class List[T]:
         *,
         key: Callable[[T], str | int | None],
         nothing: Sequence[str],
-        filters: Sequence[Filter] = (),
+        filters: Sequence[ListFilter] = (),
         on_page: Callable[[Page[T]], Awaitable[object]] | None = None,
         is_log: bool = False,
         **table: Any,
@@ -309,8 +309,8 @@ class List[T]:
             by, descending = view.query.get("sort"), view.query.get("descending") == "true"
             self.order = {"sort": by if by in sorts else sorts[0], "descending": descending}
             table["on_sort"] = self._sort
-        self.filters = Filters(view, filters, self._filter)
-        self.table = Table(caption, columns, actions, key=key, **table)
+        self.filters = FilterBar(view, filters, self._filter)
+        self.table = ListTable(caption, columns, actions, key=key, **table)
         self._empty = Region(self._say_nothing)
         with tag("div", "", "row pager") as self._pager:
             self._said = Region[str](lambda text: tag("span", text), name="span")

@@ -17,7 +17,7 @@ from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.schemas.job_specification import JobSpecification
-from hetertrain_cloud.schemas.options.option_kinds import Declaration, Section, declarations
+from hetertrain_cloud.schemas.options.option_kinds import OptionDeclaration, Section, declarations
 from hetertrain_core.aggregation.pacing.period import TIMINGS
 from hetertrain_core.base.toml_text import parse_toml
 
@@ -99,13 +99,13 @@ class Option:
         return words.label(self.name.rpartition(".")[2]).capitalize()
 
     @property
-    def declared(self) -> Declaration:
+    def declared(self) -> OptionDeclaration:
         """Its declaration; a key of a table has the table's."""
         return DECLARED[self.name.partition(".")[0]]
 
 
 @dataclass(frozen=True, slots=True)
-class Form:
+class JobFormFields:
     """Everything that can be set."""
 
     options: dict[str, Option]
@@ -122,7 +122,7 @@ class Form:
         return f"{text} at first" if scheme == "sap" and name in TIMINGS else text
 
 
-async def form_of(api: ApiClient, job: str | None = None) -> Form:
+async def form_of(api: ApiClient, job: str | None = None) -> JobFormFields:
     """Ask what can be set; of a job that exists, each parameter of its task by itself.
 
     Raises:
@@ -134,7 +134,7 @@ async def form_of(api: ApiClient, job: str | None = None) -> Form:
         del options["parameters"]
         own = options_of(found.parameters, is_ours=False).values()
         options |= {f"{PARAMETER}{o.name}": replace(o, name=f"{PARAMETER}{o.name}") for o in own}
-    return Form(options, found.presets)
+    return JobFormFields(options, found.presets)
 
 
 def options_of(schema: Mapping[str, Any], *, is_ours: bool = True) -> dict[str, Option]:

@@ -25,7 +25,7 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.pages import newest_first
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, not_found
-from hetertrain_cloud.control.db.tables import AuditHead, Filter, Session, Token, User
+from hetertrain_cloud.control.db.tables import AuditHead, LoginSession, SavedFilter, Token, User
 from hetertrain_cloud.schemas.fields import Body, Line, Word
 from hetertrain_cloud.schemas.users import FILTERS_MAX
 
@@ -230,8 +230,8 @@ def change_own_password(change: Change, proven: User, password_hash: str, sessio
 
 def log_out_everywhere(change: Change, user: User, but: str = "") -> None:
     """End a user's API tokens, and all sessions except the one with the digest ``but``."""
-    sessions = (Session.user == user.name) & (Session.digest != but)
-    change.transaction.execute(delete(Session).where(sessions))
+    sessions = (LoginSession.user == user.name) & (LoginSession.digest != but)
+    change.transaction.execute(delete(LoginSession).where(sessions))
     tokens = select(Token.id).where(Token.user == user.name)
     _revoke_all(change, list(change.transaction.scalars(tokens)))
 
@@ -243,7 +243,7 @@ def _still(change: Change, proven: User) -> User | None:
     return user if is_same and user is not None and user.is_active else None
 
 
-def log_in(change: Change, proven: User) -> tuple[Session, str] | None:
+def log_in(change: Change, proven: User) -> tuple[LoginSession, str] | None:
     """Begin a session of a user whose password was compared; None: it has changed since.
 
     Returns the session and its secret, which is shown only now.
@@ -254,16 +254,16 @@ def log_in(change: Change, proven: User) -> tuple[Session, str] | None:
 
 def begin_session(
     change: Change, user: User, authenticated_at: datetime | None = None
-) -> tuple[Session, str]:
+) -> tuple[LoginSession, str]:
     """Return a new session and its secret, for a locked user who has been authenticated.
 
     ``authenticated_at`` is when the identity provider last asked the user for credentials.
     """
     _lock_accounts(change)
-    change.transaction.execute(delete(Session).where(Session.expires_at < change.now))
+    change.transaction.execute(delete(LoginSession).where(LoginSession.expires_at < change.now))
     secret = secrets.token_urlsafe(32)
     expires_at = change.now + timedelta(hours=SESSION_HOURS)
-    session = Session(
+    session = LoginSession(
         digest=digest_of(secret),
         user=user.name,
         expires_at=expires_at,
@@ -276,12 +276,12 @@ def begin_session(
 
 def log_out(transaction: Transaction, session: str) -> None:
     """End the session with this digest."""
-    transaction.execute(delete(Session).where(Session.digest == session))
+    transaction.execute(delete(LoginSession).where(LoginSession.digest == session))
 
 
 def by_session(transaction: Transaction, secret: str, now: datetime) -> Principal | None:
     """Return whose session it is; None: it is unknown or has expired."""
-    session = transaction.get(Session, digest_of(secret))
+    session = transaction.get(LoginSession, digest_of(secret))
     if session is None or now >= session.expires_at:
         return None
     user = transaction.get(User, session.user)
@@ -314,7 +314,7 @@ def is_still_in(transaction: Transaction, caller: Principal, now: datetime) -> b
     if caller.token is not None:
         token = transaction.get(Token, caller.token)
         return token is not None and token.revoked_at is None and now < token.expires_at
-    session = transaction.get(Session, caller.session)
+    session = transaction.get(LoginSession, caller.session)
     return session is not None and now < session.expires_at
 
 
@@ -428,13 +428,13 @@ def _revoke_all(change: Change, identifiers: list[str]) -> None:
         identifiers = list(change.transaction.scalars(made))
 
 
-def filters_of(transaction: Transaction, user: str) -> Sequence[Filter]:
+def filters_of(transaction: Transaction, user: str) -> Sequence[SavedFilter]:
     """Return a user's filters, by name."""
-    query = select(Filter).where(Filter.user == user).order_by(Filter.name)
+    query = select(SavedFilter).where(SavedFilter.user == user).order_by(SavedFilter.name)
     return transaction.scalars(query).all()
 
 
-def save_filter(change: Change, name: str, query: str) -> Filter:
+def save_filter(change: Change, name: str, query: str) -> SavedFilter:
     """Save a filter of the user who makes the change, in place of one of the same name.
 
     Raises:
@@ -442,13 +442,15 @@ def save_filter(change: Change, name: str, query: str) -> Filter:
     """
     # One at a time for each user, or two requests could pass the limit at once.
     change.find(User, change.actor)
-    row = change.transaction.get(Filter, (change.actor, name))
+    row = change.transaction.get(SavedFilter, (change.actor, name))
     if row is None:
-        count = select(func.count()).select_from(Filter).where(Filter.user == change.actor)
+        count = (
+            select(func.count()).select_from(SavedFilter).where(SavedFilter.user == change.actor)
+        )
         if (change.transaction.scalar(count) or 0) >= FILTERS_MAX:
             text = f"you have {FILTERS_MAX} filters, which is the limit: delete one first"
             raise conflict("filters_too_many", text)
-        row = Filter(user=change.actor, name=name)
+        row = SavedFilter(user=change.actor, name=name)
         change.transaction.add(row)
     row.query, row.changed_at = query, change.now
     return row
@@ -460,7 +462,7 @@ def delete_filter(change: Change, name: str) -> None:
     Raises:
         ProblemError: 404.
     """
-    row = change.transaction.get(Filter, (change.actor, name))
+    row = change.transaction.get(SavedFilter, (change.actor, name))
     if row is None:
         raise not_found("filter", name)
     change.transaction.delete(row)

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from hetertrain_cloud.control.alerts.catalogue import Alert, advice_for, raised
 from hetertrain_cloud.control.coverage.result import coverage_of
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.nodes.job_news import Part
+from hetertrain_cloud.control.nodes.job_news import JobPart
 from hetertrain_cloud.control.releases.released_versions import (
     in_use_of,
     releases_of,
@@ -33,8 +33,8 @@ def check(stores: Stores, job: Job, now: datetime) -> Iterator[Alert]:
     if coverage is None:
         return
     for code, part, num, what in (
-        ("trainers_failing", Part.FAILED, coverage.failed, "failed on"),
-        ("job_declined", Part.DECLINED, coverage.declined, "was declined by"),
+        ("trainers_failing", JobPart.FAILED, coverage.failed, "failed on"),
+        ("job_declined", JobPart.DECLINED, coverage.declined, "was declined by"),
     ):
         if not (own := [each for each in causes if each.kind == part]):
             continue

@@ -14,7 +14,7 @@ from hetertrain_cloud.control.db.problems import some_names
 from hetertrain_cloud.control.db.tables import Node, Shard
 from hetertrain_cloud.control.nodes.enrolment import vehicles_sharing_keys
 from hetertrain_cloud.control.nodes.events import OFFLINE
-from hetertrain_cloud.control.nodes.fleet import Counts, NodeFilter
+from hetertrain_cloud.control.nodes.fleet import NodeCounts, NodeFilter
 from hetertrain_cloud.control.nodes.node_reasons import reasons_of
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.fleet import EXPIRING
@@ -32,7 +32,7 @@ PARKED = timedelta(days=3)
 
 
 def check(
-    plane: ControlPlane, transaction: Transaction, counts: Counts, now: datetime
+    plane: ControlPlane, transaction: Transaction, counts: NodeCounts, now: datetime
 ) -> Iterator[Alert]:
     """Yield the alerts about nodes and cells."""
     yield from _nodes(plane, transaction, counts, now)
@@ -43,7 +43,7 @@ def check(
 
 
 def _nodes(
-    plane: ControlPlane, transaction: Transaction, counts: Counts, now: datetime
+    plane: ControlPlane, transaction: Transaction, counts: NodeCounts, now: datetime
 ) -> Iterator[Alert]:
     def find(which: ColumnElement[bool]) -> Sequence[str]:
         return transaction.scalars(select(Node.name).where(which).order_by(Node.name)).all()

@@ -13,7 +13,12 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, first_sentence, raised
 from hetertrain_cloud.control.db.tables import Job, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.releases import production_error, releases, verdicts
-from hetertrain_cloud.control.releases.fallback import Heard, aftermath, heard_from, stranded
+from hetertrain_cloud.control.releases.fallback import (
+    HeardReleases,
+    aftermath,
+    heard_from,
+    stranded,
+)
 from hetertrain_cloud.decisions.lifecycle import OFFERED, Phase
 from hetertrain_cloud.text import production_text
 from hetertrain_core.base.text import many
@@ -43,7 +48,7 @@ def _retraining(transaction: Transaction, name: str) -> str:
     return f"Its job is not running: run `hetertrain job start {name}`, wait for a better version"
 
 
-def _in_production(transaction: Transaction, heard: Heard) -> Iterator[Alert]:
+def _in_production(transaction: Transaction, heard: HeardReleases) -> Iterator[Alert]:
     for name, job, status in production_error.watched(transaction):
         row = transaction.get_one(Release, name)
         if status.decayed_at is not None:
@@ -75,7 +80,7 @@ def _in_production(transaction: Transaction, heard: Heard) -> Iterator[Alert]:
             yield raised("release_kept", text, name=name, summary=summary)
 
 
-def _releases(transaction: Transaction, heard: Heard, now: datetime) -> Iterator[Alert]:
+def _releases(transaction: Transaction, heard: HeardReleases, now: datetime) -> Iterator[Alert]:
     """Look for releases that wait for somebody, and for those that were taken back lately."""
     waiting = Release.state.in_((Phase.UNSIGNED, Phase.WAITING_FOR_APPROVAL))
     ended = (Release.state == Phase.TAKEN_BACK) & (Release.state_at > now - TAKEN_BACK)

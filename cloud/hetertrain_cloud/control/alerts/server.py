@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.alerts.catalogue import Alert, raised
 from hetertrain_cloud.control.bucket.placement import SILENT
-from hetertrain_cloud.control.db.shared_tables import Supervisor
+from hetertrain_cloud.control.db.shared_tables import SupervisorRow
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.system import Severity
@@ -50,7 +50,9 @@ def _broker(plane: ControlPlane) -> Iterator[Alert]:
 
 def check_volumes(transaction: Transaction, now: datetime) -> Iterator[Alert]:
     """Yield the alerts about the disks of supervisors."""
-    for each in transaction.scalars(select(Supervisor).where(Supervisor.seen_at > now - SILENT)):
+    for each in transaction.scalars(
+        select(SupervisorRow).where(SupervisorRow.seen_at > now - SILENT)
+    ):
         yield from disk_alerts(each.free_share, each.free_bytes or 0, each.name)
 
 

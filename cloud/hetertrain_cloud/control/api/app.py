@@ -35,7 +35,7 @@ from hetertrain_cloud.control.api.description import describe
 from hetertrain_cloud.control.api.guard import (
     HEADERS,  # noqa: F401
     SAFE_METHODS,  # noqa: F401
-    Guard,
+    RequestGuard,
     UnfitValue,
 )
 from hetertrain_cloud.control.db.failures import OUTAGES, RACES, store_unavailable
@@ -85,7 +85,7 @@ def build_app(plane: ControlPlane) -> FastAPI:
     app.state.probe = DatabaseProbe(plane.database)
     for part in PARTS:
         app.include_router(part.router)
-    app.add_middleware(Guard)
+    app.add_middleware(RequestGuard)
     app.add_exception_handler(ProblemError, _refused)
     app.add_exception_handler(RequestValidationError, _malformed)
     app.add_exception_handler(HTTPException, _unknown)

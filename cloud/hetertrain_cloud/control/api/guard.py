@@ -33,7 +33,7 @@ class UnfitValue(HTTPException):
         self.invalid = Invalid(where=".".join(("body", *path)), message=reason)
 
 
-class Guard:
+class RequestGuard:
     """Refuses what another site's page wants to change, limits bodies, and adds the headers of
     every answer.
 

@@ -27,9 +27,9 @@ from hetertrain_cloud.control.jobs import jobs as rules
 from hetertrain_cloud.control.jobs.parameters import schema_of
 from hetertrain_cloud.control.jobs.refusals import refusal_page
 from hetertrain_cloud.control.operations import jobs as operations
-from hetertrain_cloud.control.operations.initial_model import Settled
+from hetertrain_cloud.control.operations.initial_model import SettledSpecification
 from hetertrain_cloud.control.operations.job_view import job_page, job_shown
-from hetertrain_cloud.control.operations.model_sources import Source, opened, right_for
+from hetertrain_cloud.control.operations.model_sources import ModelSource, opened, right_for
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.fields import Name, like
 from hetertrain_cloud.schemas.job_specification import ModelInCloud
@@ -100,7 +100,7 @@ def _require_source(caller: Principal, source: str | None) -> None:
         caller.require(right)
 
 
-def _with_model(plane: ControlPlane, job: Job, settled: Settled) -> JobShown:
+def _with_model(plane: ControlPlane, job: Job, settled: SettledSpecification) -> JobShown:
     """Show a job, with what a request has found about its model."""
     made = settled.conversion if settled.started_from else None
     found = {
@@ -118,7 +118,7 @@ def _source_in_path(
     ],
     caller: Caller,
     plane: Plane,
-) -> Iterator[Source]:
+) -> Iterator[ModelSource]:
     """Lend the file until it has been sent."""
     _require_source(caller, source)
     with opened(plane.stores, source) as found:
@@ -136,7 +136,7 @@ def _source_in_path(
         }
     },
 )
-def download_initial_model(found: Annotated[Source, Depends(_source_in_path)]) -> FileResponse:
+def download_initial_model(found: Annotated[ModelSource, Depends(_source_in_path)]) -> FileResponse:
     """Download the weights that an `initial_model` names, before their conversion. A job's version
     also needs the right `versions:read`, and a release `releases:read`.
     """

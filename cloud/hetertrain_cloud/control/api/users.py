@@ -25,7 +25,7 @@ from hetertrain_cloud.control.api.convention import (
 from hetertrain_cloud.control.api.limits import caller_network, limited, limiter_of
 from hetertrain_cloud.control.db.pages import by_name, listed
 from hetertrain_cloud.control.db.problems import ProblemError, check_revision
-from hetertrain_cloud.control.db.tables import Session, User
+from hetertrain_cloud.control.db.tables import LoginSession, User
 from hetertrain_cloud.control.operations import logins
 from hetertrain_cloud.control.operations.logins import GUESS_SECONDS, GUESSES_MAX, guesses_at
 from hetertrain_cloud.schemas.fields import Body, Name, Title, like
@@ -126,7 +126,7 @@ def log_in(body: Credentials, request: Request, response: Response) -> SessionSh
     return show_session(response, *_passwords(request).log_in(body.name, body.password))
 
 
-def show_session(response: Response, session: Session, secret: str) -> SessionShown:
+def show_session(response: Response, session: LoginSession, secret: str) -> SessionShown:
     """Set the cookie of a new session, and return the answer's body."""
     set_session_cookie(response, secret)
     return SessionShown(

@@ -17,7 +17,7 @@ ABANDONED_SECONDS = 86_400.0
 
 
 @dataclass(frozen=True, slots=True)
-class Cache:
+class ObjectCache:
     """Evicts the least recently used files above ``bytes_max``; processes may share it."""
 
     directory: Path

@@ -27,7 +27,7 @@ from sqlalchemy import Select, delete, exists, or_, select, update
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain_cloud.control.bucket.cache import FILES, MODELS, Cache
+from hetertrain_cloud.control.bucket.cache import FILES, MODELS, ObjectCache
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.problems import not_found
 from hetertrain_cloud.control.db.shared_tables import SharedStore, StoredName, StoredObject, upsert
@@ -61,7 +61,7 @@ class Objects:
     """
 
     def __init__(
-        self, database: Database, bucket: Bucket, cache: Cache, now: Callable[[], datetime]
+        self, database: Database, bucket: Bucket, cache: ObjectCache, now: Callable[[], datetime]
     ) -> None:
         self.database, self.bucket, self.cache, self.now = database, bucket, cache, now
         self._is_verified = False

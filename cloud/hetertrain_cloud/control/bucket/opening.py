@@ -7,7 +7,7 @@ import secrets
 from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain_cloud.control.bucket.cache import Cache
+from hetertrain_cloud.control.bucket.cache import ObjectCache
 from hetertrain_cloud.control.bucket.objects import Objects
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.shared_tables import SharedStore, upsert
@@ -26,7 +26,7 @@ def open_objects(settings: CloudSettings, database: Database) -> Objects | None:
     """
     if settings.store_url is None:
         return None
-    cache = Cache(settings.cache_directory, settings.store_cache_mib << 20)
+    cache = ObjectCache(settings.cache_directory, settings.store_cache_mib << 20)
     return Objects(database, S3Bucket(settings), cache, utc_now)
 
 

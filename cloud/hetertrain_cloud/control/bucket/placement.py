@@ -26,11 +26,11 @@ from hetertrain_cloud.control.db.pages import by_name, page_of
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.shared_tables import (
     HISTORY,
-    Placement,
+    JobPlacement,
     RetiredFolder,
     StoredName,
     StoredObject,
-    Supervisor,
+    SupervisorRow,
     upsert,
 )
 from hetertrain_cloud.control.db.tables import Job
@@ -52,13 +52,13 @@ def is_to_run(job: Job) -> bool:
 
 def live_supervisors(transaction: Transaction, now: datetime) -> list[str]:
     """Return the names of the live supervisors, in order."""
-    live = select(Supervisor.name).where(Supervisor.seen_at > now - SILENT)
+    live = select(SupervisorRow.name).where(SupervisorRow.seen_at > now - SILENT)
     return sorted(transaction.scalars(live))
 
 
 def least_loaded(transaction: Transaction, supervisors: Collection[str]) -> str | None:
     """Return the one with the fewest jobs to run; of several, the first by name."""
-    placed = select(Placement, Job).join(Job, Job.name == Placement.job)
+    placed = select(JobPlacement, Job).join(Job, Job.name == JobPlacement.job)
     load = Counter(
         placement.move_to or placement.supervisor
         for placement, job in transaction.execute(placed)
@@ -71,10 +71,10 @@ def place(transaction: Transaction, job: str, supervisor: str) -> None:
     """Assign a job that has no placement; of two attempts at once, one takes effect."""
     token = secrets.token_hex(16)
     row = {"job": job, "supervisor": supervisor, "folder": token, "claim": token}
-    upsert(transaction, Placement, [row], replaces=False)
+    upsert(transaction, JobPlacement, [row], replaces=False)
 
 
-def reassign(transaction: Transaction, placement: Placement, supervisor: str) -> None:
+def reassign(transaction: Transaction, placement: JobPlacement, supervisor: str) -> None:
     """Give a locked placement to a supervisor, which revokes its lease and retires its folder."""
     _retire(transaction, placement)
     placement.folder = placement.claim = secrets.token_hex(16)
@@ -90,7 +90,7 @@ def move(change: Change, name: str, to: str | None, *, is_forced: bool) -> Job:
         ProblemError: 404; 409, no such supervisor is live, or the present one cannot hand over.
     """
     transaction = change.transaction
-    job, placement = change.find(Job, name), transaction.get(Placement, name)
+    job, placement = change.find(Job, name), transaction.get(JobPlacement, name)
     if placement is not None:
         if is_forced:
             end_sessions(transaction, placement.folder)
@@ -123,7 +123,7 @@ def move(change: Change, name: str, to: str | None, *, is_forced: bool) -> Job:
     return job
 
 
-def _forfeits_journal(transaction: Transaction, placement: Placement) -> bool:
+def _forfeits_journal(transaction: Transaction, placement: JobPlacement) -> bool:
     """Give up a job's journal, unless the store has it whole; tell whether it was given up."""
     mine = StoredName.owner == placement.job
     journal = select(StoredObject.is_damaged).join(StoredName)
@@ -134,7 +134,7 @@ def _forfeits_journal(transaction: Transaction, placement: Placement) -> bool:
     return False
 
 
-def loss_of(placement: Placement, names: Iterable[str]) -> str:
+def loss_of(placement: JobPlacement, names: Iterable[str]) -> str:
     """Say what a job loses that continues from these files, without its journal."""
     newest = max(versions_in(names, "checkpoints"), default=None)
     start = "its initial model" if newest is None else f"the checkpoint of version {newest}"
@@ -150,7 +150,7 @@ def loss_of(placement: Placement, names: Iterable[str]) -> str:
 
 def forget(transaction: Transaction, job: str) -> None:
     """Delete a job's placement, history and names; its objects and its folder follow later."""
-    if (placement := transaction.get(Placement, job)) is not None:
+    if (placement := transaction.get(JobPlacement, job)) is not None:
         end_sessions(transaction, placement.folder)
         transaction.refresh(placement, with_for_update=True)
         _retire(transaction, placement)
@@ -160,7 +160,7 @@ def forget(transaction: Transaction, job: str) -> None:
         transaction.execute(delete(table).where(table.c.job == job))
 
 
-def _retire(transaction: Transaction, placement: Placement) -> None:
+def _retire(transaction: Transaction, placement: JobPlacement) -> None:
     row = {"folder": placement.folder, "job": placement.job, "supervisor": placement.supervisor}
     upsert(transaction, RetiredFolder, [row], replaces=False)
 
@@ -184,12 +184,12 @@ def supervisor_page(
     database: Database, now: datetime, limit: int, cursor: str | None
 ) -> Page[SupervisorShown]:
     """List supervisors and their jobs, by name."""
-    query = by_name(Supervisor, cursor)
+    query = by_name(SupervisorRow, cursor)
     jobs: defaultdict[str, list[str]] = defaultdict(list)
     with database.read() as transaction:
         rows = transaction.scalars(query.limit(limit + 1)).all()
         live = live_supervisors(transaction, now)
-        for each in transaction.scalars(select(Placement).order_by(Placement.job)):
+        for each in transaction.scalars(select(JobPlacement).order_by(JobPlacement.job)):
             jobs[each.supervisor].append(each.job)
     found, next_cursor = page_of(rows, limit, lambda row: row.name)
     items = [

@@ -11,11 +11,11 @@ from hetertrain_cloud.control.coverage.tally import Tally, causes_of, tally_of
 from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.tables import Job, Node, Participation
 from hetertrain_cloud.control.jobs.headline import job_headline
-from hetertrain_cloud.control.nodes.job_news import LOST, Part, Report
+from hetertrain_cloud.control.nodes.job_news import LOST, JobPart, JobReport
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.schemas.coverage import ENOUGH_VEHICLES, Cause, Coverage
 from hetertrain_cloud.schemas.options.job_options import StopRule
-from hetertrain_cloud.store.records.evaluation_record import Record
+from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord
 from hetertrain_cloud.store.survivors import are_too_many, failure_of
 from hetertrain_core.base.text import many
 from hetertrain_core.evaluation.evaluation import Result
@@ -40,12 +40,12 @@ def coverage_of(
         if record.summary.figures or causes:  # Otherwise the task evaluates nothing.
             return coverage, sorted([*tally.causes, *causes], key=lambda c: c.kind == "exempt")
     recent = _able(stores, job, history.contributors(RECENT_VERSIONS))
-    trained = tally.trained + sum(part != Part.TRAINED for part in recent.values())
+    trained = tally.trained + sum(part != JobPart.TRAINED for part in recent.values())
     return _coverage(tally, "training", trained), tally.causes
 
 
 def _of_evaluation(
-    stores: Stores, job: Job, tally: Tally, record: Record
+    stores: Stores, job: Job, tally: Tally, record: EvaluationRecord
 ) -> tuple[Coverage, list[Cause]]:
     history, summary = stores.history(job.name), record.summary
     headline, rule = job_headline(stores, job).headline, job.specification.get("stop_when")
@@ -59,7 +59,7 @@ def _of_evaluation(
     }
     able = _able(stores, job, results)
     failed = {
-        node: Report(Part.FAILED, f"evaluation: {why}")
+        node: JobReport(JobPart.FAILED, f"evaluation: {why}")
         for node in able
         for result in [results[node]]
         if (why := failure_of(result, metric, headline) or failure_of(result, target, headline))
@@ -145,7 +145,7 @@ def _skipped(tally: Tally) -> str:
     return what and f"{many(tally.skipping, 'vehicle')} skipped {what}"
 
 
-def why_not_stopping(stores: Stores, job: Job, newest: Record | None) -> str:
+def why_not_stopping(stores: Stores, job: Job, newest: EvaluationRecord | None) -> str:
     """Say for whom a job waits whose newest evaluation meets ``stop_when``; empty: for nobody."""
     rule, tally = job.specification.get("stop_when"), tally_of(job)
     if not (job.trains and rule and newest and newest.version):

@@ -115,7 +115,7 @@ def digest(entry: AuditEntry) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Verification:
+class ChainVerification:
     """What a walk along the chain found."""
 
     entries: int
@@ -125,7 +125,7 @@ class Verification:
     """The first entry that is not what was written; None: the chain is whole."""
 
 
-def verify(transaction: Transaction) -> Verification:
+def verify(transaction: Transaction) -> ChainVerification:
     """Walk along all of the chain that is kept."""
     if transaction.get_bind().dialect.name == "postgresql" and not transaction.in_transaction():
         # Else an entry that is added or pruned between two queries looks like a break.
@@ -147,15 +147,15 @@ def beginning(transaction: Transaction) -> tuple[int, str]:
     return 0, FIRST_DIGEST
 
 
-def follow(start: tuple[int, str], entries: Iterable[AuditEntry]) -> Verification:
+def follow(start: tuple[int, str], entries: Iterable[AuditEntry]) -> ChainVerification:
     """Check that entries follow a ``beginning``, and each other."""
     number, previous = start
     for entry in entries:
         is_next = entry.number == number + 1 and entry.previous == previous
         if not is_next or entry.digest != digest(entry):
-            return Verification(number - start[0], previous, number + 1)
+            return ChainVerification(number - start[0], previous, number + 1)
         previous, number = entry.digest, entry.number
-    return Verification(number - start[0], previous, None)
+    return ChainVerification(number - start[0], previous, None)
 
 
 def entries_query(

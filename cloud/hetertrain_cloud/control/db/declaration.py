@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from hetertrain._sandbox.task_declaration import Declaration
+from hetertrain._sandbox.task_declaration import TaskDeclaration
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.schemas.options.record_options import RecordOptions
 
 
-def declaration_of(job: Job) -> Declaration | None:
+def declaration_of(job: Job) -> TaskDeclaration | None:
     """Return what a job's present code declares with its present parameters."""
-    return Declaration.model_validate(job.declaration) if job.declaration else None
+    return TaskDeclaration.model_validate(job.declaration) if job.declaration else None
 
 
 def record_of(job: Job) -> RecordOptions | None:

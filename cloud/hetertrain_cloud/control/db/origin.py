@@ -11,7 +11,7 @@ from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict
 
-from hetertrain._export.file_figures import Measurement
+from hetertrain._export.file_figures import FileMeasurement
 
 Groups = dict[str, dict[str, Any]]
 """What nodes have measured, by label (``jobs.groups``)."""
@@ -32,7 +32,7 @@ class Document(BaseModel):
         return self.model_validate(self.as_json() | fields)
 
 
-class Headline(Document):
+class RecordedHeadline(Document):
     """The metric that picked the job's best version."""
 
     name: str
@@ -55,7 +55,7 @@ class PrivateFigure(Document):
     mean: Estimate
 
 
-class Figure(Document):
+class RecordedFigure(Document):
     """One metric, and the data on which it was measured."""
 
     mean: float
@@ -66,11 +66,11 @@ class Figure(Document):
     private: PrivateFigure | None = None
 
 
-class Evaluation(Document):
+class SourceEvaluation(Document):
     """The evaluation from which the release has its metrics."""
 
     source: str
-    figures: dict[str, Figure] = {}
+    figures: dict[str, RecordedFigure] = {}
     question: str | None = None
     """Only a private evaluation has one."""
 
@@ -101,14 +101,14 @@ class Promotion(Document):
     share: float
 
 
-class Finding(Document):
+class ReleaseFinding(Document):
     """What is known against a release, with the code of its refusal."""
 
     code: str
     text: str
 
 
-class Accepted(Finding):
+class Accepted(ReleaseFinding):
     """A refusal that applied to a release, with the user who accepted it."""
 
     by: str
@@ -141,8 +141,8 @@ class Origin(Document):
 
     metrics: dict[str, float] = {}
     groups: Groups = {}
-    headline: Headline | None = None
-    evaluation: Evaluation | None = None
+    headline: RecordedHeadline | None = None
+    evaluation: SourceEvaluation | None = None
     coverage: dict[str, Any] | None = None
     """A ``control.coverage.result.Coverage``, which is sealed too; None: it is unknown."""
     current: Current | None = None
@@ -150,7 +150,7 @@ class Origin(Document):
     doubts: list[str] = []
     improvement: str = ""
     accepted: list[Accepted] = []
-    deferred: list[Finding] = []
+    deferred: list[ReleaseFinding] = []
     """What is known against a shadow's version. It refuses only the promotion."""
 
     accepts: list[str] = []
@@ -180,9 +180,11 @@ class Origin(Document):
     """That of the canary period, once the release is retired."""
 
     @property
-    def measured(self) -> Measurement | None:
+    def measured(self) -> FileMeasurement | None:
         """The figures of its file, if that is not verified and was measured."""
-        return None if self.measurement is None else Measurement.model_validate(self.measurement)
+        return (
+            None if self.measurement is None else FileMeasurement.model_validate(self.measurement)
+        )
 
 
 def json_of(document: Document | None) -> dict[str, Any] | None:

@@ -9,7 +9,7 @@ from sqlalchemy import Select, and_, or_, select
 
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.query_tables import QueryRow
-from hetertrain_cloud.control.db.shared_tables import Supervisor
+from hetertrain_cloud.control.db.shared_tables import SupervisorRow
 from hetertrain_cloud.control.db.tables import EnrolmentToken, Job, Node, Shard, Table, Token, User
 from hetertrain_cloud.schemas.fields import Body
 from hetertrain_cloud.schemas.pages import Page
@@ -49,6 +49,8 @@ def newest_first(table: type[EnrolmentToken | QueryRow | Token], cursor: str | N
     return query.where(or_(table.created_at < at, is_same))
 
 
-def by_name(table: type[Shard | Job | Node | Supervisor | User], cursor: str | None) -> Select[Any]:
+def by_name(
+    table: type[Shard | Job | Node | SupervisorRow | User], cursor: str | None
+) -> Select[Any]:
     """Select a table's rows by name, after the row whose name is ``cursor``."""
     return select(table).where(table.name > (cursor or "")).order_by(table.name)

@@ -11,7 +11,7 @@ from sqlalchemy import select, text
 
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.engines import limit_silence
-from hetertrain_cloud.control.db.tables import Installation
+from hetertrain_cloud.control.db.tables import SharedInstallation
 
 ANSWER_SECONDS = 0.5
 RECENT_SECONDS = 30.0
@@ -75,4 +75,6 @@ class DatabaseProbe:
             limit_silence(transaction.connection(), SILENCE_SECONDS)
             # The weakest row lock changes nothing, and delays no election. Yet it is a write: a
             # standby refuses it, and its commit waits for the disk and for synchronous standbys.
-            transaction.execute(select(Installation.id).with_for_update(read=True, key_share=True))
+            transaction.execute(
+                select(SharedInstallation.id).with_for_update(read=True, key_share=True)
+            )

@@ -54,10 +54,11 @@ class StoredName(Table):
     key: Mapped[str] = mapped_column(ForeignKey("stored_object.key"), index=True)
 
 
-class Supervisor(Table):
+class SupervisorRow(Table):
     """A process that runs aggregators, and has a volume for their journals."""
 
     __tablename__ = "supervisor"
+    NOUN = "supervisor"
 
     name: Mapped[str] = mapped_column(_NAME, primary_key=True)
     volume: Mapped[str] = mapped_column(_TOKEN)
@@ -68,10 +69,11 @@ class Supervisor(Table):
     """Of its volume; None: not known."""
 
 
-class Placement(Table):
+class JobPlacement(Table):
     """Where a job's journal is, and the lease of the one process that may publish for the job."""
 
     __tablename__ = "job_placement"
+    NOUN = "placement"
 
     job: Mapped[str] = mapped_column(_NAME, primary_key=True)
     supervisor: Mapped[str] = mapped_column(_NAME)

@@ -144,7 +144,7 @@ class User(Table):
     """When a replica last began to ask the provider."""
     recheck_error: Mapped[str | None] = mapped_column(Text)
     groups_sent_for: Mapped[str | None] = mapped_column(_DIGEST)
-    """The ``Identity.groups_request`` of the answer that last confirmed the user."""
+    """The ``PersonIdentity.groups_request`` of the answer that last confirmed the user."""
     groups_omitted_for: Mapped[str | None] = mapped_column(_DIGEST)
     """That of a later answer without the groups claim, for which the user is suspended."""
 
@@ -156,10 +156,11 @@ class User(Table):
         return super().audited() | identity
 
 
-class Session(Table):
+class LoginSession(Table):
     """A login; the cookie holds the secret, this its digest."""
 
     __tablename__ = "login_session"
+    NOUN = "session"
 
     digest: Mapped[str] = mapped_column(_DIGEST, primary_key=True)
     user: Mapped[str] = mapped_column(ForeignKey("user_account.name"), index=True)
@@ -168,10 +169,11 @@ class Session(Table):
     """When the user entered credentials at the identity provider, if it has said so."""
 
 
-class Filter(Table):
+class SavedFilter(Table):
     """A filter of the fleet that a user keeps."""
 
     __tablename__ = "saved_filter"
+    NOUN = "filter"
 
     user: Mapped[str] = mapped_column(ForeignKey("user_account.name"), primary_key=True)
     name: Mapped[str] = mapped_column(_NAME, primary_key=True)
@@ -370,10 +372,11 @@ class NodeEvent(Table):
     count: Mapped[int] = mapped_column()
 
 
-class Sample(Table):
+class FleetSample(Table):
     """The fleet at one moment of the last 24 hours."""
 
     __tablename__ = "fleet_sample"
+    NOUN = "sample"
 
     at: Mapped[datetime] = mapped_column(UtcTime, primary_key=True)
     online: Mapped[int] = mapped_column()
@@ -440,7 +443,7 @@ class Job(Table):
     code_failure: Mapped[str] = mapped_column(Text, default="", server_default="")
     """Why the aggregator does not have the present code; empty: it has not failed."""
     declaration: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
-    """The ``Declaration`` of its present code and parameters; None: its task has none."""
+    """The ``TaskDeclaration`` of its present code and parameters; None: its task has none."""
     parent: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """The ``create.lineage.Parent`` that its model began from; None: no known release."""
     libraries: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
@@ -605,10 +608,11 @@ class ReleaseVerdict(Table):
     paired: Mapped[bytes | None] = mapped_column(LargeBinary)
 
 
-class Installation(Table):
+class SharedInstallation(Table):
     """What all processes of a PostgreSQL database must agree on; one row."""
 
     __tablename__ = "installation"
+    NOUN = "installation"
 
     id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
     authority_key: Mapped[str] = mapped_column(_DIGEST)
@@ -617,10 +621,11 @@ class Installation(Table):
     """Counts the leaders."""
 
 
-class Replica(Table):
+class ControlReplica(Table):
     """A control plane that runs on a PostgreSQL database."""
 
     __tablename__ = "control_replica"
+    NOUN = "replica"
 
     name: Mapped[str] = mapped_column(_NAME, primary_key=True)
     version: Mapped[str] = mapped_column(_NAME)

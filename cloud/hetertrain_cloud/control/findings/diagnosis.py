@@ -44,7 +44,7 @@ from hetertrain_core.protocol.messages import (
     NodeState,
 )
 from hetertrain_core.protocol.rules.eligibility import NETWORK, TIME, Rule
-from hetertrain_core.protocol.rules.recording import AWAITED, Status
+from hetertrain_core.protocol.rules.recording import AWAITED, RecordingStatus
 from hetertrain_core.protocol.software import OLDEST_SUPPORTED, OUTDATED
 from hetertrain_core.releases.phrases import reworded
 
@@ -63,7 +63,7 @@ PHRASES = {
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
+class NodeCase:
     """What is known of a node: its row, all jobs, and what was heard."""
 
     node: Node
@@ -138,7 +138,7 @@ class Fault:
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
+class TrainingCheck:
     """One thing that must hold for a node to train."""
 
     code: str
@@ -150,17 +150,17 @@ class Check:
 
 
 @dataclass(frozen=True, slots=True)
-class Explanation:
+class Diagnosis:
     """Whether a node trains, and why not."""
 
     is_training: bool
     summary: str
-    checks: Sequence[Check]
+    checks: Sequence[TrainingCheck]
 
 
-def explain(case: Case) -> Explanation:
+def explain(case: NodeCase) -> Diagnosis:
     """Say whether a node trains, and why not: the first check that does not hold is the reason."""
-    checks: list[Check] = []
+    checks: list[TrainingCheck] = []
     summary = ""
     for code, (title, look) in CHECKS.items():
         if code in ("eligible", "trainer") and not case.has_own_work:
@@ -168,18 +168,18 @@ def explain(case: Case) -> Explanation:
         if code == "gateway" and not case.gateway:
             continue
         if summary:
-            checks.append(Check(code, title, "unknown", "not checked yet"))
+            checks.append(TrainingCheck(code, title, "unknown", "not checked yet"))
             continue
         found = look(case)
         if isinstance(found, str):
-            checks.append(Check(code, title, "ok", found))
+            checks.append(TrainingCheck(code, title, "ok", found))
             continue
         found = _with_depot(case.depot, found) if code in NEED_DEPOT else found
         summary = f"{found.detail.rstrip(' .:')}."  # What others say in it may end in any way.
-        checks.append(Check(code, title, found.state, summary, found.advice, found.link))
+        checks.append(TrainingCheck(code, title, found.state, summary, found.advice, found.link))
     if summary and case.is_training and case.node.role != GATEWAY_ROLE:
         summary = f"The node still trains, but: {summary}"
-    return Explanation(case.is_training, summary or checks[-1].detail, checks)
+    return Diagnosis(case.is_training, summary or checks[-1].detail, checks)
 
 
 def _with_depot(depot: DepotShown | None, fault: Fault) -> Fault:
@@ -190,7 +190,7 @@ def _with_depot(depot: DepotShown | None, fault: Fault) -> Fault:
     return Fault(text, "repair the depot first", "/gateways")
 
 
-def _enrolled(case: Case) -> str | Fault:
+def _enrolled(case: NodeCase) -> str | Fault:
     link = url_path("nodes", case.node.name)
     match case.node.state:
         case "active":
@@ -203,7 +203,7 @@ def _enrolled(case: Case) -> str | Fault:
             return Fault(f"The node was {state}: it has no access", advice, link)
 
 
-def _certificate(case: Case) -> str | Fault:
+def _certificate(case: NodeCase) -> str | Fault:
     ends = case.node.expires_at
     if ends is not None and ends > case.now:
         return f"until {time_text(ends)}"
@@ -215,7 +215,7 @@ def _certificate(case: Case) -> str | Fault:
     return Fault(text, advice, url_path("nodes", case.node.name))
 
 
-def _software(case: Case) -> str | Fault:
+def _software(case: NodeCase) -> str | Fault:
     version = case.said.agent if case.said and case.is_online else case.node.software
     if version not in OUTDATED:
         return version or ""
@@ -223,7 +223,7 @@ def _software(case: Case) -> str | Fault:
     return Fault(f"The node runs version {version}, which the cloud refuses", advice)
 
 
-def _broker(case: Case) -> str | Fault:
+def _broker(case: NodeCase) -> str | Fault:
     advice = "check that the broker runs; see /readyz for details"
     if case.live.broker_error:
         text = f"The control plane is not connected to the broker: {case.live.broker_error}"
@@ -235,7 +235,7 @@ def _broker(case: Case) -> str | Fault:
     return ""
 
 
-def _labels(case: Case) -> str | Fault:
+def _labels(case: NodeCase) -> str | Fault:
     node, possible = case.node, case.possible
     if possible:
         return _names(possible)
@@ -263,7 +263,7 @@ def _lack(job: Job, node: Node) -> str:
     )
 
 
-def _job(case: Case) -> str | Fault:
+def _job(case: NodeCase) -> str | Fault:
     job, link = case.job, url_path("jobs", case.job.name)
     if job.wanted != "running":
         state = "has not been started" if is_new(job) else f"is {job.wanted}"
@@ -282,7 +282,7 @@ def _job(case: Case) -> str | Fault:
     return f"job {job.name}"
 
 
-def _aggregator(case: Case) -> str | Fault:
+def _aggregator(case: NodeCase) -> str | Fault:
     job, status = case.job, case.live.status(case.job.name)
     if status is not None:
         return f"version {status.version}"
@@ -292,7 +292,7 @@ def _aggregator(case: Case) -> str | Fault:
     return Fault(text, advice, url_path("jobs", job.name), state)
 
 
-def _online(case: Case) -> str | Fault:
+def _online(case: NodeCase) -> str | Fault:
     seen = case.live.node(case.node.name)
     part = "gateway" if case.node.role == GATEWAY_ROLE else "vehicle"
     advice = (
@@ -331,7 +331,7 @@ def _online(case: Case) -> str | Fault:
     return Fault(text, advice)
 
 
-def _link_closed(case: Case, said: NodeState) -> Fault:
+def _link_closed(case: NodeCase, said: NodeState) -> Fault:
     if Code.SWITCHING in reasons_of(said):
         text = f"The node is reconnecting: {said.waiting_for}"
         return Fault(text, "wait a moment", None, "waiting")
@@ -343,12 +343,12 @@ def _link_closed(case: Case, said: NodeState) -> Fault:
     return Fault(text, by.advice, by.link, "waiting")
 
 
-def _said(case: Case) -> NodeState:
+def _said(case: NodeCase) -> NodeState:
     assert case.said is not None, "the check that it is online comes before"
     return case.said
 
 
-def _assigned(case: Case) -> str | Fault:
+def _assigned(case: NodeCase) -> str | Fault:
     said, names = _said(case), _names(case.possible)
     if said.job in (job.name for job in case.possible):
         return f"job {said.job}"
@@ -367,7 +367,7 @@ def _assigned(case: Case) -> str | Fault:
     return Fault(text, advice, url_path("nodes", case.node.name))
 
 
-def _gateway(case: Case) -> str | Fault:
+def _gateway(case: NodeCase) -> str | Fault:
     name, job, link = case.gateway, _said(case).job, url_path("nodes", case.gateway)
     if case.live.serves(name, job) or case.live.status(job, name):
         return name
@@ -378,7 +378,7 @@ def _gateway(case: Case) -> str | Fault:
     return Fault(text, f"start gateway {name}, or set another `cell` on the node", link)
 
 
-def _ordered(case: Case) -> str | Fault:
+def _ordered(case: NodeCase) -> str | Fault:
     said = _said(case)
     if doing_of(said) != "resting":
         return ""
@@ -387,14 +387,14 @@ def _ordered(case: Case) -> str | Fault:
     return Fault(text, advice, url_path("jobs", said.job), "waiting")
 
 
-def _eligible(case: Case) -> str | Fault:
+def _eligible(case: NodeCase) -> str | Fault:
     said = _said(case)
     if doing_of(said) != NOT_ELIGIBLE:
         return said.budgets
     if Code.RECORDINGS in reasons_of(said):
-        code = (said.recording or {}).get(said.job, Status.COLLECTING)
+        code = (said.recording or {}).get(said.job, RecordingStatus.COLLECTING)
         text = f"The node is waiting for {AWAITED}: {MEANINGS.get(code, code)}"
-        if code in (Status.COLLECTING, Status.CONDITION_UNMET):
+        if code in (RecordingStatus.COLLECTING, RecordingStatus.CONDITION_UNMET):
             return Fault(text, "wait for more trips", url_path("jobs", said.job), "waiting")
         return Fault(text, "run `hetertrain vehicle inspect --recordings` on it for details")
     if not is_private_vehicle(said):
@@ -408,7 +408,7 @@ def _eligible(case: Case) -> str | Fault:
     return Fault(f"The node is not reporting at the moment: {why}", advice, link)
 
 
-def _trainer(case: Case) -> str | Fault:
+def _trainer(case: NodeCase) -> str | Fault:
     said = _said(case)
     doing, _, own = said.doing.partition("; ")
     if doing == "loading":
@@ -438,7 +438,7 @@ def _failure(said: NodeState) -> Fault:
     return Fault(f"The trainer failed: {why}", "fix the task or its data; the trainer restarts")
 
 
-def _model(case: Case) -> str | Fault:
+def _model(case: NodeCase) -> str | Fault:
     said, status = _said(case), case.live.status(case.job.name)
     if doing_of(said) != "joining":
         newest = f" of {status.version}" if status else ""
@@ -456,7 +456,7 @@ def _idle(said: NodeState, text: str) -> Fault:
     return Fault(text, advice, url_path("jobs", said.job), "waiting")
 
 
-def _taking_part(case: Case) -> str | Fault:
+def _taking_part(case: NodeCase) -> str | Fault:
     said = _said(case)
     doing, waits = doing_of(said), reworded(said.waiting_for)
     if is_private_vehicle(said) and doing in ("training", "flushing"):
@@ -489,7 +489,7 @@ def _taking_part(case: Case) -> str | Fault:
     return Fault(text, "upgrade the control plane: the node may be newer", None, "unknown")
 
 
-CHECKS: dict[str, tuple[str, Callable[[Case], str | Fault]]] = {
+CHECKS: dict[str, tuple[str, Callable[[NodeCase], str | Fault]]] = {
     "enrolled": ("The node is enrolled", _enrolled),
     "certificate": ("Its certificate is valid", _certificate),
     "software": ("Its software is supported", _software),

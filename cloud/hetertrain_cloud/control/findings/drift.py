@@ -16,7 +16,11 @@ from hetertrain_cloud.control.releases.released_versions import in_use_of, relea
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.schemas.evaluations import ComparedShown, ComparisonShown, DriftShown
 from hetertrain_cloud.store.records.code_record import code_at
-from hetertrain_cloud.store.records.comparison_record import Compared, Comparison, read_comparison
+from hetertrain_cloud.store.records.comparison_record import (
+    Compared,
+    ModelComparison,
+    read_comparison,
+)
 from hetertrain_cloud.text.comparison_text import verdict_text
 from hetertrain_cloud.text.figure_text import number
 from hetertrain_cloud.text.production_text import IF_RETRAINING_FAILS, successor_command
@@ -45,7 +49,7 @@ class Drift:
 class Standings:
     """A job's newest comparison, with what the control plane knows of its models."""
 
-    comparison: Comparison
+    comparison: ModelComparison
     metric: str
     releases: dict[int, str]
     """By version, the name of its newest release in use."""

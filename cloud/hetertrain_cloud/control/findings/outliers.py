@@ -17,13 +17,13 @@ from hetertrain_cloud.store.records.code_record import model_start
 from hetertrain_cloud.store.suspects import (
     ROLLBACKS_NOTE,
     SUSPECTS_NOTE,
-    Rollback,
+    OwnRollback,
     Suspect,
     read_rollbacks,
     read_suspects,
 )
 from hetertrain_cloud.text.figure_text import number
-from hetertrain_core.evaluation.outliers import Evidence
+from hetertrain_core.evaluation.outliers import OutlierEvidence
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ class Outlier:
 
     node: str
     is_suspended: bool
-    evidence: Evidence
+    evidence: OutlierEvidence
     sound_version: int | None
     """The newest kept version from before it began to differ; None: there is none."""
     text: str
@@ -68,7 +68,7 @@ def outliers(stores: Stores, job: Job) -> list[Outlier]:
 
 
 def _outlier(
-    job: str, node: str, suspect: Suspect, versions: set[int], rollback: Rollback | None
+    job: str, node: str, suspect: Suspect, versions: set[int], rollback: OwnRollback | None
 ) -> Outlier:
     limit = -1 if suspect.sound_version is None else suspect.sound_version
     sound = max((version for version in versions if version <= limit), default=None)
@@ -93,7 +93,7 @@ def _outlier(
     return Outlier(node, suspect.is_suspended, suspect.evidence, sound, text, advice)
 
 
-def evidence_text(found: Evidence) -> str:
+def evidence_text(found: OutlierEvidence) -> str:
     """Say how a node's result compares with the fleet's."""
     text = f"at version {found.version} its {found.metric} is {number(found.value)}, and the "
     text += f"median of {found.nodes:,} nodes is {number(found.usual_value)}"

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from hetertrain_cloud.control.db.problems import some_names
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.records.code_record import code_at, is_untrained
-from hetertrain_cloud.store.records.evaluation_record import ENTRIES_KEPT, Record
+from hetertrain_cloud.store.records.evaluation_record import ENTRIES_KEPT, EvaluationRecord
 from hetertrain_cloud.text.figure_text import number
 from hetertrain_core.base.acceptance import Finding
 from hetertrain_core.evaluation.evaluation import Figure, Headline
@@ -76,7 +76,7 @@ def _last_evaluated(history: JobHistory) -> int:
     return max((int(row["version"]) for row in history.metrics(1)), default=0)
 
 
-def dominated(job: str, record: Record | None) -> Iterator[str]:
+def dominated(job: str, record: EvaluationRecord | None) -> Iterator[str]:
     """Warn if one node decides the mean of an evaluation's first metric, the headline."""
     if record is None:
         return
@@ -98,7 +98,7 @@ def figure_doubts(
     history: JobHistory,
     job: str,
     carried: Collection[str],
-    record: Record | None,
+    record: EvaluationRecord | None,
     wanted: Collection[str],
 ) -> Iterator[str]:
     """Warn of the figures that a vehicle's program may read from a release.

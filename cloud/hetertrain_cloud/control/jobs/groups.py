@@ -15,7 +15,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.origin import Headline
+from hetertrain_cloud.control.db.origin import RecordedHeadline
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job, Node, VersionGroups
 from hetertrain_cloud.store.history import JobHistory
@@ -115,7 +115,7 @@ def valid_worst(rule: str) -> str:
 
 
 def worse_groups(
-    groups: Groups, current: Groups, headline: Headline | None
+    groups: Groups, current: Groups, headline: RecordedHeadline | None
 ) -> Iterator[tuple[str, float, float]]:
     """Yield each label whose headline metric is worse than in ``current``, with both values. A
     difference that four significant digits do not show is none.

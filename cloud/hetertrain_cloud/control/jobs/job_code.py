@@ -16,7 +16,7 @@ from pathlib import Path
 from safetensors import SafetensorError
 from sqlalchemy import select
 
-from hetertrain._sandbox.task_declaration import Declaration
+from hetertrain._sandbox.task_declaration import TaskDeclaration
 from hetertrain._task.arrays import load_initial
 from hetertrain._task.names import Names, recorded_names
 from hetertrain_cloud.control.bucket.placement import is_to_run
@@ -107,7 +107,7 @@ def _old_names(stores: Stores, job: Job) -> Names:
     with suppress(ProblemError):  # Its initial model may be lost.
         if (names := names_of(stores, JobSpecification(**job.specification))) != Names():
             return names
-    return Names.of_input(Declaration(**job.declaration).input if job.declaration else None)
+    return Names.of_input(TaskDeclaration(**job.declaration).input if job.declaration else None)
 
 
 def _recorded(file: Path) -> Names:

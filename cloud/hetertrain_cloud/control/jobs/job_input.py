@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from hetertrain._sandbox.task_bases import is_signal_task
-from hetertrain._sandbox.task_declaration import Declaration
+from hetertrain._sandbox.task_declaration import TaskDeclaration
 from hetertrain._sandbox.task_process import read_declaration
 from hetertrain_cloud.control.db.declaration import declaration_of
 from hetertrain_cloud.control.db.problems import ProblemError
@@ -25,7 +25,7 @@ _DECIDING = ("task", "package", "parameters")
 
 def find_declaration(
     wanted: JobSpecification, known: Job | None, package: Callable[[], StoredPackage | None]
-) -> tuple[Declaration | None, list[str]]:
+) -> tuple[TaskDeclaration | None, list[str]]:
     """Return what the task of a specification declares, and warnings. Unless the ``known`` job has
     the answer, a ``SignalTask`` is asked in a process of its own, which takes seconds.
 
@@ -57,12 +57,12 @@ def find_declaration(
 
 def _ask(
     task: str, package: StoredPackage | None, job: JobSpecification
-) -> Declaration | str | None:
+) -> TaskDeclaration | str | None:
     with folders_for(task, package) as folders:
         return read_declaration(folders.sandbox, task, job.parameters)
 
 
-def _warnings(record: RecordOptions | None, declared: Declaration) -> list[str]:
+def _warnings(record: RecordOptions | None, declared: TaskDeclaration) -> list[str]:
     found = []
     if others := ", ".join(declared.default_signals):
         found.append(f"vehicles also need {others}: a task starts with its default parameters")
@@ -73,7 +73,7 @@ def _warnings(record: RecordOptions | None, declared: Declaration) -> list[str]:
     return found
 
 
-def check_record(wanted: JobSpecification, declared: Declaration | None) -> JobSpecification:
+def check_record(wanted: JobSpecification, declared: TaskDeclaration | None) -> JobSpecification:
     """Return a specification as it is stored: with the defaults of ``[record]``, unless they follow
     from a declaration.
 

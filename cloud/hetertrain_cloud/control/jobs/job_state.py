@@ -9,7 +9,7 @@ from datetime import timedelta
 
 from hetertrain_cloud.control.bucket.placement import SILENT, is_to_run, live_supervisors
 from hetertrain_cloud.control.db.problems import time_text
-from hetertrain_cloud.control.db.shared_tables import Placement, Supervisor
+from hetertrain_cloud.control.db.shared_tables import JobPlacement, SupervisorRow
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.jobs import why_waiting
 from hetertrain_cloud.control.nodes.fleet import Census
@@ -45,12 +45,12 @@ def job_state(stores: Stores, job: Job, census: Census, live: LiveFleet) -> JobS
     if stores.objects is None:
         return JobState(state, waiting)
     with stores.database.read() as transaction:
-        placement = transaction.get(Placement, job.name)
+        placement = transaction.get(JobPlacement, job.name)
         if placement is None or not placement.supervisor:
             if is_to_run(job) and not live_supervisors(transaction, now):
                 state, waiting = "silent", ("supervisor_silent", "no live supervisor can run it")
             return JobState(state, waiting)
-        supervisor = transaction.get_one(Supervisor, placement.supervisor)
+        supervisor = transaction.get_one(SupervisorRow, placement.supervisor)
     name = supervisor.name
     if supervisor.seen_at <= now - SILENT:
         if is_to_run(job) or state in ("starting", "running", "silent"):

@@ -23,14 +23,14 @@ from pydantic import Field, TypeAdapter, ValidationError
 from sqlalchemy import ColumnElement, and_, case, select
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain._sandbox.task_declaration import Declaration
+from hetertrain._sandbox.task_declaration import TaskDeclaration
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.declaration import record_of
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import AuditEntry, Job, Node, number_after
 from hetertrain_cloud.control.jobs.job_input import check_record
 from hetertrain_cloud.control.jobs.private_jobs import check_unchanged, completed
-from hetertrain_cloud.control.nodes.fleet import Census, Counts
+from hetertrain_cloud.control.nodes.fleet import Census, NodeCounts
 from hetertrain_cloud.control.nodes.live import STATUS_SECONDS_MAX, LiveFleet
 from hetertrain_cloud.schemas.fields import Body, Labels, Name, expected
 from hetertrain_cloud.schemas.job_specification import JobSpecification as JobSpecification
@@ -93,7 +93,7 @@ def _check_labels(labels: Mapping[str, str]) -> None:
         raise ProblemError(422, "label_invalid", text) from None
 
 
-def create(change: Change, wanted: NewJob, declared: Declaration | None = None) -> Job:
+def create(change: Change, wanted: NewJob, declared: TaskDeclaration | None = None) -> Job:
     """Add a job, which does not run yet. One with the same name and options is returned as it is.
     ``declared`` is the input that its task declares.
 
@@ -155,7 +155,7 @@ def reconfigure(
     specification: JobSpecification,
     *,
     has_begun: bool = True,
-    declared: Declaration | None = None,
+    declared: TaskDeclaration | None = None,
 ) -> None:
     """Give a job other options; each takes effect as it is declared. Other code must have passed
     ``job_code.check_change``. Unless the job ``has_begun``, vehicles get that code at once.
@@ -476,7 +476,7 @@ def _next_start(job: Job) -> str:
     return f"it continues from version {job.rollback_to} when you start it"
 
 
-def _in_words(nodes: Counts, num_eligible: int, num_online: int) -> str:
+def _in_words(nodes: NodeCounts, num_eligible: int, num_online: int) -> str:
     """Say how many vehicles may work on a job, how many do, and what holds the others."""
     text = f"{num_eligible} eligible, {num_online} online"
     held = {"blocked by a rule": nodes.not_eligible, "with a closed link": nodes.links_closed}

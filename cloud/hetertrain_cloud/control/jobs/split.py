@@ -28,7 +28,7 @@ Step = tuple[Options, str, str]
 """A move of vehicles with these options, from one job (empty: from none) to another."""
 
 
-class Contest:
+class JobContest:
     """The running jobs, and which of them compete for a vehicle."""
 
     def __init__(self, jobs: Sequence[Job]) -> None:
@@ -154,14 +154,14 @@ def _differences(
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class FleetShare:
     """A running job's part of the fleet."""
 
     job: Job
     vehicles: int
 
 
-def split_around(job: Job, jobs: Sequence[Job], census: Census) -> list[Part]:
+def split_around(job: Job, jobs: Sequence[Job], census: Census) -> list[FleetShare]:
     """Return the parts of a job and of the running jobs that compete for its vehicles.
 
     Moves that are still to be ordered count as made, so the result is right directly after a start.
@@ -172,7 +172,7 @@ def split_around(job: Job, jobs: Sequence[Job], census: Census) -> list[Part]:
     rivals = [each for each in jobs if each.name != job.name and each.trains]
     if not job.trains or not rivals:
         return []
-    contest = Contest([job, *rivals])
+    contest = JobContest([job, *rivals])
     groups: defaultdict[Group, int] = defaultdict(int)
     for labels, share, num in census.shares:
         groups[contest.group(labels, share)] += num
@@ -183,7 +183,7 @@ def split_around(job: Job, jobs: Sequence[Job], census: Census) -> list[Part]:
         sizes.update({source: -num, target: num})
     own = [labels for labels, _, _ in census.shares if not job.missing(labels)]
     parts = [
-        Part(each, sizes[each.name])
+        FleetShare(each, sizes[each.name])
         for each in contest.jobs
         if any(not each.missing(labels) for labels in own)
     ]

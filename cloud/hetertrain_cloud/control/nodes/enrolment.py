@@ -92,7 +92,7 @@ class NewClaim(Body):
         return self
 
 
-class Enrolled(NamedTuple):
+class EnrolmentStatus(NamedTuple):
     """Where a node's enrolment stands."""
 
     node: Node
@@ -147,7 +147,9 @@ def revoke_enrolment_token(change: Change, identifier: str) -> None:
         change.note("claim_revoked", claim)
 
 
-def enrol(change: Change, authority: Authority, claim_text: str, request_pem: str) -> Enrolled:
+def enrol(
+    change: Change, authority: Authority, claim_text: str, request_pem: str
+) -> EnrolmentStatus:
     """Enrol the node that a certificate request names, with a claim; a repeat changes nothing.
 
     Raises:
@@ -163,7 +165,7 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
         is_expired = node.expires_at is not None and node.expires_at <= change.now
         if is_expired:
             _certify(change, authority, node)
-        return Enrolled(node, is_expired)
+        return EnrolmentStatus(node, is_expired)
     _check_token(claim, name, change.now)
     if claim.role == GATEWAY_ROLE and reported_key_store(request_pem) == "tpm":
         text = "the enrolment token is for a gateway, whose key cannot be in a TPM"
@@ -190,7 +192,7 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
             _begin(node, claim, digest, request_pem)
     if not claim.needs_approval:
         _certify(change, authority, node)
-    return Enrolled(node, True)
+    return EnrolmentStatus(node, True)
 
 
 def _check_token_is_newer(change: Change, claim: EnrolmentToken, name: str) -> None:
@@ -270,7 +272,7 @@ def _begin(node: Node, claim: EnrolmentToken, public_key: str, request_pem: str)
     node.signed_at = node.route = None
 
 
-def renew(change: Change, authority: Authority, request_pem: str) -> Enrolled:
+def renew(change: Change, authority: Authority, request_pem: str) -> EnrolmentStatus:
     """Give an active node that asks with its enrolled key a new certificate, or the one it has if
     that was made lately: the answer to an earlier request may have been lost.
 
@@ -290,12 +292,12 @@ def renew(change: Change, authority: Authority, request_pem: str) -> Enrolled:
     replaced = replaced_expiry(request_pem)
     assert node.expires_at is not None, "an active node has a certificate"
     if replaced is not None and replaced < int(node.expires_at.timestamp()):
-        return Enrolled(node, False)
+        return EnrolmentStatus(node, False)
     # Only the node itself can end the need for its signature, as after a downgrade.
     node.signed_at = (
         (node.signed_at or node.enrolled_at) if promises_signatures(request_pem) else None
     )
-    return Enrolled(node, certify_again(change, authority, node))
+    return EnrolmentStatus(node, certify_again(change, authority, node))
 
 
 def certify_again(change: Change, authority: Authority, node: Node) -> bool:

@@ -29,7 +29,7 @@ from hetertrain_cloud.control.db.declaration import record_of
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import Job, Node, Shard
 from hetertrain_cloud.control.nodes.events import LINK_CLOSED, OFFLINE
-from hetertrain_cloud.control.nodes.live import LiveFleet, Seen
+from hetertrain_cloud.control.nodes.live import LastHeartbeat, LiveFleet
 from hetertrain_cloud.control.nodes.share import Holders, count_shares
 from hetertrain_cloud.schemas.fields import (
     EnrolmentState,
@@ -142,7 +142,7 @@ class NodeFilter(BaseModel):
         found = [condition for given, condition in asked if given is not None]
         return found if self.job else [*found, ~is_shards_gateway()]
 
-    def matches(self, seen: Seen | None, is_online: bool, doing: str) -> bool:
+    def matches(self, seen: LastHeartbeat | None, is_online: bool, doing: str) -> bool:
         """Tell whether a node's newest heartbeat is what is asked for."""
         if self.is_online not in (None, is_online) or self.doing not in (None, doing):
             return False
@@ -175,13 +175,13 @@ class NodeQuery(NodeFilter):
     )
 
 
-Found = tuple[Sequence[Any], Seen | None, bool, str]
+Found = tuple[Sequence[Any], LastHeartbeat | None, bool, str]
 """A node that matches: its name with the columns that were asked for, its newest heartbeat, whether
 it is online, and what it does now, in one word.
 """
 
 
-def doing_now(seen: Seen | None, is_online: bool) -> str:
+def doing_now(seen: LastHeartbeat | None, is_online: bool) -> str:
     """Return what a node does now, in one word."""
     if seen is None:
         return OFFLINE
@@ -189,7 +189,7 @@ def doing_now(seen: Seen | None, is_online: bool) -> str:
 
 
 @dataclass(slots=True)
-class Counts:
+class NodeCounts:
     """Nodes, counted; all but the first and ``online_not_active`` of active ones only."""
 
     by_enrolment: Counter[tuple[str, str]] = field(default_factory=Counter)
@@ -311,20 +311,20 @@ class Counts:
 
 
 def _counted(now: datetime) -> tuple[SQLColumnExpression[Any], ...]:
-    """Return the columns that ``Counts.add`` reads after a node's name."""
+    """Return the columns that ``NodeCounts.add`` reads after a node's name."""
     is_expiring = Node.expires_at < now + EXPIRING
     month = now.replace(day=1, hour=0, minute=0, second=0, microsecond=0)
     labels = cast(Node.labels, Text)
     return Node.state, Node.role, is_expiring, labels, _software(), Node.seen_at >= month
 
 
-def recording_status(seen: Seen | None, job: Job) -> str:
+def recording_status(seen: LastHeartbeat | None, job: Job) -> str:
     """Return how one vehicle's recording for a job stands, as a key of ``MEANINGS``."""
     said = UNDISCLOSED if job.specification.get("privacy") else _recording_of(seen)
     return said if isinstance(said, str) else _code_of(job.name, dict(said))
 
 
-def _recording_of(seen: Seen | None) -> str | tuple[tuple[str, str], ...]:
+def _recording_of(seen: LastHeartbeat | None) -> str | tuple[tuple[str, str], ...]:
     if seen is None:
         return NOT_HEARD
     if isinstance(seen.state, PrivateState):
@@ -340,8 +340,8 @@ def _code_of(job: str, codes: Mapping[str, str]) -> str:
 class Census:
     """The whole fleet, counted at one moment."""
 
-    total: Counts
-    by_job: Mapping[str, Counts]
+    total: NodeCounts
+    by_job: Mapping[str, NodeCounts]
     label_sets: Sequence[tuple[dict[str, str], int]]
     """Sets of labels, and how many active nodes have each."""
     until: float = 0.0
@@ -349,9 +349,9 @@ class Census:
     shares: Sequence[Holders] = ()
     """The vehicles that count in the split between jobs."""
 
-    def job(self, name: str) -> Counts:
+    def job(self, name: str) -> NodeCounts:
         """Return the counts of the nodes on a job."""
-        return self.by_job.get(name) or Counts()
+        return self.by_job.get(name) or NodeCounts()
 
     def num_assigned(self, job: Job) -> tuple[int, int]:
         """Return how many of a job's eligible vehicles are assigned to it, and to other jobs."""
@@ -418,7 +418,7 @@ class Census:
         )
 
 
-class Fleet:
+class FleetCensus:
     """Answers for all pages; any thread may use it."""
 
     def __init__(self, database: Database, live: LiveFleet) -> None:
@@ -455,13 +455,13 @@ class Fleet:
                 found.append((row, seen, is_online, doing))
         return found
 
-    def count(self, wanted: NodeFilter, now: datetime) -> Counts:
+    def count(self, wanted: NodeFilter, now: datetime) -> NodeCounts:
         """Count the nodes that match."""
         if wanted == NodeFilter():
             return self.census(now).total
         if wanted == NodeFilter(job=wanted.job):
             return self.census(now).job(wanted.job or "")
-        counts = Counts()
+        counts = NodeCounts()
         with self._database.read() as transaction:
             for found in self.find(transaction, wanted, now, *_counted(now)):
                 counts.add(found)
@@ -476,7 +476,7 @@ class Fleet:
 
     def _count_all(self, now: datetime) -> Census:
         began = self._live.clock()
-        total, by_job = Counts(), defaultdict[str, Counts](Counts)
+        total, by_job = NodeCounts(), defaultdict[str, NodeCounts](NodeCounts)
         with self._database.read() as transaction:
             everyone = self._heard(transaction, select(Node.name, *_counted(now)), NodeFilter())
             of_shards = set(transaction.scalars(select(Node.name).where(is_shards_gateway())))

@@ -8,7 +8,7 @@ from sqlalchemy import select
 
 from hetertrain_cloud.control.db.pages import by_name, page_of
 from hetertrain_cloud.control.db.tables import Node, Shard
-from hetertrain_cloud.control.nodes.fleet import Fleet, most
+from hetertrain_cloud.control.nodes.fleet import FleetCensus, most
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.schemas.fleet import GatewayShown
@@ -20,7 +20,7 @@ from hetertrain_core.releases.phrases import reworded
 
 
 def gateway_page(
-    stores: Stores, fleet: Fleet, live: LiveFleet, limit: int, cursor: str | None
+    stores: Stores, fleet: FleetCensus, live: LiveFleet, limit: int, cursor: str | None
 ) -> Page[GatewayShown]:
     """List gateways, by name."""
     query = by_name(Node, cursor).where(Node.role == GATEWAY_ROLE)

@@ -29,7 +29,7 @@ UNCOUNTED = "?"
 """In place of the counts of a vehicle that has made no step since its start."""
 
 
-class Part(StrEnum):
+class JobPart(StrEnum):
     """A vehicle's part in a job."""
 
     READY = "ready"
@@ -45,32 +45,35 @@ class Part(StrEnum):
     """Its owner's settings rule the job out, or it only predicts."""
 
 
-ON_PURPOSE = (Part.UNSUITED, Part.OPTED_OUT)
-LOST = (Part.FAILED, Part.INTERRUPTED, Part.DECLINED, *ON_PURPOSE)
-_PARTS: dict[str, Part] = {Refusal.UNSUITED: Part.UNSUITED, Refusal.OPTED_OUT: Part.OPTED_OUT}
+ON_PURPOSE = (JobPart.UNSUITED, JobPart.OPTED_OUT)
+LOST = (JobPart.FAILED, JobPart.INTERRUPTED, JobPart.DECLINED, *ON_PURPOSE)
+_PARTS: dict[str, JobPart] = {
+    Refusal.UNSUITED: JobPart.UNSUITED,
+    Refusal.OPTED_OUT: JobPart.OPTED_OUT,
+}
 
 
-class Report(NamedTuple):
+class JobReport(NamedTuple):
     """A vehicle's part, with its own words on a failure or refusal."""
 
-    part: Part
+    part: JobPart
     reason: str = ""
     """After training, this holds the numbers of files and rows that it skips, such as "3 120"."""
 
-    def replaces(self, before: Report | None) -> bool:
+    def replaces(self, before: JobReport | None) -> bool:
         """Tell whether this report counts in place of an earlier one about the same code."""
         if before is None or self.part in ON_PURPOSE:
             return True
-        if before.part == self.part == Part.TRAINED:
+        if before.part == self.part == JobPart.TRAINED:
             return self.reason != UNCOUNTED
-        if before.part == Part.INTERRUPTED:
-            return self.part != Part.DECLINED
-        if before.part == Part.FAILED:  # An agent that gives up then declines the job.
-            return self.part in (Part.FAILED, Part.TRAINED)
-        return (before.part, self.part) != (Part.TRAINED, Part.READY)
+        if before.part == JobPart.INTERRUPTED:
+            return self.part != JobPart.DECLINED
+        if before.part == JobPart.FAILED:  # An agent that gives up then declines the job.
+            return self.part in (JobPart.FAILED, JobPart.TRAINED)
+        return (before.part, self.part) != (JobPart.TRAINED, JobPart.READY)
 
 
-Reports = dict[tuple[str, str], Report]
+Reports = dict[tuple[str, str], JobReport]
 """By job and vehicle."""
 
 
@@ -100,7 +103,7 @@ class JobNews:
             self._reports = {k: r for k, r in self._reports.items() if stored.get(k) != r}
 
 
-def _reports(before: NodeState | None, state: NodeState) -> Iterator[tuple[str, Report]]:
+def _reports(before: NodeState | None, state: NodeState) -> Iterator[tuple[str, JobReport]]:
     if before is not None and (before.job != state.job or not before.is_online):
         before = None
     # A farewell that the broker has retained may be of any age.
@@ -111,7 +114,7 @@ def _reports(before: NodeState | None, state: NodeState) -> Iterator[tuple[str, 
         why = state.failure or state.waiting_for.removeprefix(TRAIN_FAILED_PREFIX)
         # An agent fetches a damaged package again, and declines the job if that does not help.
         if reasons.keys().isdisjoint((Code.LOOP_ENDED, Code.PACKAGE_DAMAGED)):
-            yield state.job, Report(Part.FAILED, printable(why))
+            yield state.job, JobReport(JobPart.FAILED, printable(why))
         elif Code.LOOP_ENDED in reasons and state.updates:
             yield state.job, _trained(state)
     elif not state.is_online:
@@ -119,14 +122,14 @@ def _reports(before: NodeState | None, state: NodeState) -> Iterator[tuple[str, 
     elif _has_trained(before, state):
         yield state.job, _trained(state)
     elif state.doing == STANDBY:
-        yield state.job, Report(Part.READY)
+        yield state.job, JobReport(JobPart.READY)
     for job, why in state.refused_jobs.items():
-        yield job, Report(_PARTS.get(refusal_of(state, job), Part.DECLINED), printable(why))
+        yield job, JobReport(_PARTS.get(refusal_of(state, job), JobPart.DECLINED), printable(why))
 
 
-def _trained(state: NodeState) -> Report:
+def _trained(state: NodeState) -> JobReport:
     counts = " ".join(map(str, state.skipped_data or ()))
-    return Report(Part.TRAINED, counts if state.steps else UNCOUNTED)
+    return JobReport(JobPart.TRAINED, counts if state.steps else UNCOUNTED)
 
 
 def _has_trained(before: NodeState | None, state: NodeState) -> bool:

@@ -9,7 +9,7 @@ from hetertrain_core.protocol.messages import NodeState
 from hetertrain_core.protocol.status import MILESTONES_MAX, milestone
 
 
-class Heard(NamedTuple):
+class HeardState(NamedTuple):
     """A heartbeat, and how it has arrived."""
 
     state: NodeState
@@ -24,11 +24,11 @@ class ReleaseNews:
 
     def __init__(self) -> None:
         self._lock = Lock()
-        self._waiting: dict[str, list[Heard]] = {}
+        self._waiting: dict[str, list[HeardState]] = {}
 
     def add(self, state: NodeState, via: str = "", *, is_late: bool = False) -> None:
         """Queue a heartbeat. It is unverified, so it displaces only those of its own route."""
-        new = Heard(state, via, state.is_online and not is_late)
+        new = HeardState(state, via, state.is_online and not is_late)
         with self._lock:
             waiting = self._waiting.get(state.node, [])
             own = [each for each in waiting if each.via == via and _kind(each) != _kind(new)]
@@ -38,12 +38,12 @@ class ReleaseNews:
                 new,
             ]
 
-    def peek(self) -> dict[str, list[Heard]]:
+    def peek(self) -> dict[str, list[HeardState]]:
         """Return each vehicle's heartbeats, the oldest first."""
         with self._lock:
             return dict(self._waiting)
 
-    def forget(self, stored: dict[str, list[Heard]]) -> None:
+    def forget(self, stored: dict[str, list[HeardState]]) -> None:
         """Drop what ``peek`` has returned."""
         with self._lock:
             for node, states in stored.items():
@@ -52,5 +52,5 @@ class ReleaseNews:
                     self._waiting[node] = rest
 
 
-def _kind(heard: Heard) -> object:
+def _kind(heard: HeardState) -> object:
     return heard.is_current, milestone(heard.state)

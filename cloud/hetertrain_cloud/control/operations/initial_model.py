@@ -24,7 +24,7 @@ from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.job_code import has_begun
 from hetertrain_cloud.control.jobs.parameters import runs_task
 from hetertrain_cloud.control.jobs.task_code import folders_for, is_installed, task_in
-from hetertrain_cloud.control.operations.model_sources import Source, opened, uploaded
+from hetertrain_cloud.control.operations.model_sources import ModelSource, opened, uploaded
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.schemas.job_specification import JobSpecification
 from hetertrain_cloud.store.checkpoints import metadata_of
@@ -45,7 +45,7 @@ _INCIDENTAL = {ORIGIN_KEY, SOURCE_KEY, START_KEY, TORCH_KEY}
 
 
 @dataclass(frozen=True, slots=True)
-class Settled:
+class SettledSpecification:
     """A request's specification as it is stored, with the SHA-256 of a usable initial model."""
 
     specification: JobSpecification
@@ -56,7 +56,7 @@ class Settled:
     conversion: Conversion | None = None
     warnings: tuple[str, ...] = ()
 
-    def with_code(self, **options: str | None) -> Settled:
+    def with_code(self, **options: str | None) -> SettledSpecification:
         """Return it with the task and the initial model that the cloud has found.
 
         A package whose model the cloud has made gets the default of ``job create --task``. Only
@@ -71,7 +71,7 @@ class Settled:
 
 def for_new_job(
     stores: Stores, wanted: JobSpecification, known: Job | None, *, must_check: bool
-) -> Settled:
+) -> SettledSpecification:
     """Find, check and convert a new job's initial model, which takes seconds.
 
     Args:
@@ -85,11 +85,13 @@ def for_new_job(
     """
     before = known and JobSpecification(**known.specification)
     if before and _has_code(before, wanted) and _has_source(stores, before, wanted):
-        return Settled(wanted).with_code(task=before.task, initial_model=before.initial_model)
+        return SettledSpecification(wanted).with_code(
+            task=before.task, initial_model=before.initial_model
+        )
     return _settle(stores, wanted, must_check=must_check)
 
 
-def for_change(stores: Stores, wanted: JobSpecification, job: Job) -> Settled:
+def for_change(stores: Stores, wanted: JobSpecification, job: Job) -> SettledSpecification:
     """Do the same for a change. A package keeps its initial model unless another one is named.
 
     Raises:
@@ -102,7 +104,9 @@ def for_change(stores: Stores, wanted: JobSpecification, job: Job) -> Settled:
     )
     keeps_model = has_source or (wanted.package and not wanted.initial_model)
     if _has_code(before, wanted) and keeps_model and not is_new_model:
-        return Settled(wanted).with_code(task=before.task, initial_model=before.initial_model)
+        return SettledSpecification(wanted).with_code(
+            task=before.task, initial_model=before.initial_model
+        )
     if has_source and wanted.initial_model and not is_new_model:  # The source may be gone.
         wanted = wanted.model_copy(update={"initial_model": before.initial_model})
     settled = _settle(stores, wanted, must_check=False)
@@ -130,12 +134,12 @@ def _has_source(stores: Stores, before: JobSpecification, wanted: JobSpecificati
     return False
 
 
-def _settle(stores: Stores, wanted: JobSpecification, *, must_check: bool) -> Settled:
+def _settle(stores: Stores, wanted: JobSpecification, *, must_check: bool) -> SettledSpecification:
     if wanted.package is not None:
         uploaded(stores, "package", wanted.package)
     try:
         if wanted.initial_model is None:  # An aggregator builds an installed task's model itself.
-            return _build(stores, wanted, None) if wanted.package else Settled(wanted)
+            return _build(stores, wanted, None) if wanted.package else SettledSpecification(wanted)
         with opened(stores, wanted.initial_model) as source:
             return _from_source(stores, wanted, source, must_check=must_check)
     except InconclusiveError as error:
@@ -147,8 +151,8 @@ def _settle(stores: Stores, wanted: JobSpecification, *, must_check: bool) -> Se
 
 
 def _from_source(
-    stores: Stores, wanted: JobSpecification, source: Source, *, must_check: bool
-) -> Settled:
+    stores: Stores, wanted: JobSpecification, source: ModelSource, *, must_check: bool
+) -> SettledSpecification:
     metadata, task = _metadata(source.file), wanted.task
     if task and metadata.get(ORIGIN_KEY) == origin_mark(task, _origin(wanted)):
         return replace(_unchecked(stores, wanted, source), is_built=True)
@@ -165,7 +169,9 @@ def _from_source(
         return replace(_unchecked(stores, wanted, source), warnings=(text,))
 
 
-def _build(stores: Stores, wanted: JobSpecification, source: Source | None) -> Settled:
+def _build(
+    stores: Stores, wanted: JobSpecification, source: ModelSource | None
+) -> SettledSpecification:
     """Have the task build its model, and load the source into it.
 
     Raises:
@@ -196,7 +202,9 @@ def _build(stores: Stores, wanted: JobSpecification, source: Source | None) -> S
         raise _refusal(error, file, remedy) from error
     except (FrameError, TaskError) as error:
         raise ProblemError(422, "task_invalid", str(error)) from error
-    found = Settled(wanted, True, _weights_name(source) if source else None, tried.conversion)
+    found = SettledSpecification(
+        wanted, True, _weights_name(source) if source else None, tried.conversion
+    )
     return found.with_code(task=wanted.task or tried.task, initial_model=digest)
 
 
@@ -207,19 +215,21 @@ def _serves(wanted: JobSpecification, given: Path, made: Path) -> bool:
     return all(old.get(key) == new.get(key) for key in deciding)
 
 
-def _unchecked(stores: Stores, wanted: JobSpecification, source: Source) -> Settled:
+def _unchecked(
+    stores: Stores, wanted: JobSpecification, source: ModelSource
+) -> SettledSpecification:
     """Take a file without comparing it with a task."""
     _check(source.file)
-    found = Settled(wanted, started_from=_weights_name(source))
+    found = SettledSpecification(wanted, started_from=_weights_name(source))
     return found.with_code(initial_model=_stored(stores, source))
 
 
-def _stored(stores: Stores, source: Source) -> str:
+def _stored(stores: Stores, source: ModelSource) -> str:
     """Return a source's SHA-256 in the store. A version or a release is copied, as it may go."""
     return source.name if source.is_upload else store_file(source.file, stores.files)
 
 
-def _weights_name(source: Source) -> str | None:
+def _weights_name(source: ModelSource) -> str | None:
     return None if HEADLINE_KEY in metadata_of(source.file) else source.name
 
 

@@ -42,7 +42,7 @@ from hetertrain_cloud.control.releases.released_versions import (
     rolled_back_versions,
 )
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.decisions.divergence import Score
+from hetertrain_cloud.decisions.divergence import FleetScore
 from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.schemas.evaluations import HeadlineShown
 from hetertrain_cloud.schemas.jobs import (
@@ -64,7 +64,7 @@ from hetertrain_cloud.store.history import (
 )
 from hetertrain_cloud.store.records.batch_norm_record import STATUS_NOTE, read_status
 from hetertrain_cloud.store.records.code_record import code_at, model_start
-from hetertrain_cloud.store.records.evaluation_record import Record
+from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord
 from hetertrain_cloud.text.class_failures import offset_warnings
 from hetertrain_core.base.errors import StoreError
 from hetertrain_core.evaluation.collapse import collapse_warnings
@@ -231,16 +231,18 @@ def _shown(plane: ControlPlane, stores: Stores, job: Job, *, is_listed: bool) ->
     )
 
 
-def _unsaved_best(history: JobHistory, headline: Headline | None, top: int | None) -> Record | None:
+def _unsaved_best(
+    history: JobHistory, headline: Headline | None, top: int | None
+) -> EvaluationRecord | None:
     """Return the cloud's evaluation of a version that has won, but whose model is not on disk yet.
 
     The aggregator records a result at once, and saves a new best model only every few seconds. Each
     record has the best value before it, so the newest tells which value leads in the aggregator.
     """
 
-    def scores(record: Record) -> tuple[float, float]:
+    def scores(record: EvaluationRecord) -> tuple[float, float]:
         assert headline is not None, "no records are read without it"
-        own = Score.of(record.summary.figures.get(headline.name))
+        own = FleetScore.of(record.summary.figures.get(headline.name))
         ours = -inf if own is None else headline.score(own.value)
         return ours, -inf if record.rival is None else headline.score(record.rival)
 
@@ -316,7 +318,7 @@ def _undirected(plane: ControlPlane, job: Job, metric: str) -> list[str]:
     return [f"{text}. {direction_remedy(job.name)}"]
 
 
-def _warnings(job: Job, headline: Headline | None, newest: Record | None) -> list[str]:
+def _warnings(job: Job, headline: Headline | None, newest: EvaluationRecord | None) -> list[str]:
     found = []
     rule = job.specification.get("stop_when")
     if wrong := reversed_rule("stop_when", rule, headline):

@@ -27,7 +27,7 @@ from hetertrain_cloud.control.jobs.private_jobs import (
 from hetertrain_cloud.control.jobs.strategies import check_strategy
 from hetertrain_cloud.control.jobs.suitability import examine_job
 from hetertrain_cloud.control.operations import initial_model
-from hetertrain_cloud.control.operations.initial_model import Settled
+from hetertrain_cloud.control.operations.initial_model import SettledSpecification
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.queries.rules import detach
 from hetertrain_cloud.control.releases.create.lineage import Parent, find_parent, successor_advice
@@ -37,7 +37,9 @@ from hetertrain_cloud.store.history import HistoryError
 from hetertrain_cloud.store.records.privacy_record import plan_of
 
 
-def create_job(plane: ControlPlane, actor: str, new: rules.NewJob) -> tuple[Job, Settled]:
+def create_job(
+    plane: ControlPlane, actor: str, new: rules.NewJob
+) -> tuple[Job, SettledSpecification]:
     """Check and add a job. Return it, with what was found about its model.
 
     Raises:
@@ -77,7 +79,7 @@ def change_job(
     wanted: rules.JobSpecification,
     if_match: str | None,
     accept: Collection[str] = (),
-) -> tuple[Job, Settled]:
+) -> tuple[Job, SettledSpecification]:
     """Give a job other options or code. Return it, with what was found about its model.
 
     Raises:
@@ -129,7 +131,7 @@ def _check_options(plane: ControlPlane, wanted: rules.JobSpecification) -> None:
         check_key_holder(plane.key_holders, wanted.privacy)
 
 
-def _check_task(plane: ControlPlane, settled: Settled, known: Job | None) -> None:
+def _check_task(plane: ControlPlane, settled: SettledSpecification, known: Job | None) -> None:
     """Refuse new parameters that a task does not take, and a budget that its model exceeds."""
     wanted, before = settled.specification, known.specification if known else {}
     is_new = any(before.get(n) != getattr(wanted, n) for n in ("task", "package", "parameters"))

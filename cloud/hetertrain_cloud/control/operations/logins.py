@@ -10,7 +10,7 @@ from functools import partial
 from hetertrain_cloud.control.access import users
 from hetertrain_cloud.control.access.users import Principal
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
-from hetertrain_cloud.control.db.tables import Session, User
+from hetertrain_cloud.control.db.tables import LoginSession, User
 from hetertrain_cloud.control.limiter import Limiter
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.stores import Stores
@@ -54,7 +54,7 @@ class Passwords:
     limiter: Limiter
     address: str
 
-    def log_in(self, name: str, password: str) -> tuple[Session, str]:
+    def log_in(self, name: str, password: str) -> tuple[LoginSession, str]:
         """Begin a session, and return it with its secret.
 
         Raises:

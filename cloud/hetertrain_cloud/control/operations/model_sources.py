@@ -29,7 +29,7 @@ RIGHTS = {"job": "versions:read", "release": "releases:read"}
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class ModelSource:
     """A model to start from."""
 
     file: Path
@@ -55,7 +55,7 @@ def uploaded(stores: Stores, option: str, digest: str) -> Path:
 
 
 @contextmanager
-def opened(stores: Stores, source: str) -> Iterator[Source]:
+def opened(stores: Stores, source: str) -> Iterator[ModelSource]:
     """Lend a model's file, with the names of its signals and classes in its metadata.
 
     Raises:
@@ -78,7 +78,7 @@ def opened(stores: Stores, source: str) -> Iterator[Source]:
             os.link(file, own)
         except OSError:
             shutil.copyfile(file, own)
-        yield Source(with_names(own, names, Path(folder)), source)
+        yield ModelSource(with_names(own, names, Path(folder)), source)
 
 
 def _of_version(stores: Stores, name: str, version: int) -> tuple[Path, Names]:

@@ -36,7 +36,7 @@ from hetertrain_cloud.schemas.versions import (
 )
 from hetertrain_cloud.store.history import time_of
 from hetertrain_cloud.store.records.code_record import CodeRecord, code_among, code_records
-from hetertrain_cloud.store.records.evaluation_record import Record
+from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord
 from hetertrain_cloud.store.records.privacy_record import VersionPrivacy
 from hetertrain_cloud.text import evaluation_text
 from hetertrain_core.evaluation.outliers import Probed
@@ -146,7 +146,7 @@ def _version(
     row: dict[str, Any],
     having: set[int],
     top: int | None,
-    records: dict[int, Record],
+    records: dict[int, EvaluationRecord],
     costs: dict[int, VersionPrivacy],
 ) -> dict[str, Any]:
     cost = costs.get(row["version"])

@@ -11,11 +11,11 @@ from hetertrain_cloud.schemas.evaluations import (
 )
 from hetertrain_cloud.schemas.jobs import Measurement
 from hetertrain_cloud.store.history import LOSS_KEY, JobHistory, time_of
-from hetertrain_cloud.store.records.evaluation_record import Record
+from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord
 from hetertrain_cloud.text import evaluation_text
 
 
-def evaluation_shown(record: Record | None) -> EvaluationShown | None:
+def evaluation_shown(record: EvaluationRecord | None) -> EvaluationShown | None:
     """Describe an evaluation of the history; None: there is none."""
     if record is None:
         return None
@@ -41,7 +41,7 @@ def measurements(history: JobHistory, rows: list[dict[str, Any]]) -> list[Measur
     return [_measurement(row, records.get(row["version"])) for row in rows]
 
 
-def _measurement(row: dict[str, Any], record: Record | None) -> Measurement:
+def _measurement(row: dict[str, Any], record: EvaluationRecord | None) -> Measurement:
     first = None if record is None else next(iter(record.summary.figures.values()), None)
     noisy = record.estimates.items() if isinstance(record, PrivateRecord) else ()
     return Measurement(

@@ -11,7 +11,7 @@ from sqlalchemy import select
 
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, not_found
 from hetertrain_cloud.control.db.query_tables import QueryRow
-from hetertrain_cloud.control.db.shared_tables import Placement
+from hetertrain_cloud.control.db.shared_tables import JobPlacement
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.headline import declared_headline
 from hetertrain_cloud.control.jobs.models import model_file
@@ -71,7 +71,7 @@ class NewEvaluation(rules.Asking):
 
 
 @dataclass(frozen=True, slots=True)
-class Subject:
+class EvaluatedJob:
     """A private job, and its evaluations so far, oldest first."""
 
     stores: Stores
@@ -80,7 +80,7 @@ class Subject:
     questions: list[QueryRow]
 
     @classmethod
-    def of(cls, stores: Stores, job: Job) -> Subject | None:
+    def of(cls, stores: Stores, job: Job) -> EvaluatedJob | None:
         """Read them; None: the job is plain."""
         if (privacy := privacy_of(job)) is None:
             return None
@@ -142,7 +142,9 @@ class Subject:
             raise conflict("no_reserve", f"the reserve of {name} is for its last version: {advice}")
         return self.privacy.evaluation_epsilon
 
-    def draft(self, version: int, wanted: NewEvaluation, key_holders: KeyHolders) -> rules.Draft:
+    def draft(
+        self, version: int, wanted: NewEvaluation, key_holders: KeyHolders
+    ) -> rules.QueryDraft:
         """Work out whom an evaluation would reach, and with how much noise.
 
         Raises:
@@ -224,7 +226,7 @@ class Subject:
             return None
         if self.stores.objects is not None:
             with self.stores.database.read() as transaction:
-                placement = transaction.get(Placement, self.job.name)
+                placement = transaction.get(JobPlacement, self.job.name)
             if placement is not None and not placement.is_published:
                 return None
         return self.stores.history(self.job.name).newest() or None
@@ -235,14 +237,14 @@ def has_reserve(question: QueryRow) -> bool:
     return bool(question.is_reserved and (question.plan or question.state in UNFINISHED))
 
 
-def subject_named(stores: Stores, name: str) -> Subject:
+def subject_named(stores: Stores, name: str) -> EvaluatedJob:
     """Read a private job and its evaluations.
 
     Raises:
         ProblemError: 404; 409, the job is plain.
     """
     job = stores.database.find(Job, name)
-    if (subject := Subject.of(stores, job)) is None:
+    if (subject := EvaluatedJob.of(stores, job)) is None:
         text = f"{name} is a plain job, whose nodes evaluate it with evaluate_on_nodes"
         raise conflict("job_not_private", text)
     return subject

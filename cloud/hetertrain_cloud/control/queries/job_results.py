@@ -16,7 +16,7 @@ from hetertrain_cloud.control.db.query_tables import QueryRow
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.headline import JobHeadline, job_headline
 from hetertrain_cloud.control.jobs.models import best, evaluated
-from hetertrain_cloud.control.queries.evaluations import NewEvaluation, Subject
+from hetertrain_cloud.control.queries.evaluations import EvaluatedJob, NewEvaluation
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.decisions import private_estimates as estimates
 from hetertrain_cloud.decisions.private_estimates import MetricFigures, expected_metric
@@ -24,7 +24,7 @@ from hetertrain_cloud.key_holder.key_holders import KeyHolders
 from hetertrain_cloud.store.best_again import choose_again
 from hetertrain_cloud.store.history import ALL, JobHistory
 from hetertrain_cloud.store.records.code_record import code_at
-from hetertrain_cloud.store.records.evaluation_record import Record, Source
+from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord, Source
 from hetertrain_cloud.store.records.privacy_record import VersionPrivacy, privacy_of
 from hetertrain_cloud.text import evaluation_text
 from hetertrain_cloud.text.query_text import UNFINISHED
@@ -36,7 +36,7 @@ from hetertrain_core.privacy.plan import Terms
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PrivateRecord(Record):
+class PrivateRecord(EvaluationRecord):
     """A version's private evaluations: the newest of each metric, or one that is open."""
 
     question: str
@@ -49,7 +49,7 @@ class JobResults(JobHistory):
 
     def __init__(self, stores: Stores, job: Job) -> None:
         self._stores, self._job, self._history = stores, job, stores.history(job.name)
-        self.subject = Subject.of(stores, job)
+        self.subject = EvaluatedJob.of(stores, job)
         self.questions = [] if self.subject is None else self.subject.questions
         labels = job.specification["eligible_labels"].items()
         self._whole = [each for each in self.questions if each.labels.items() <= labels]
@@ -98,23 +98,23 @@ class JobResults(JobHistory):
 
     def evaluations(
         self, versions: Iterable[int], source: Source | None = None
-    ) -> dict[int, Record]:
+    ) -> dict[int, EvaluationRecord]:
         """See ``JobHistory``."""
         wanted = set(versions)
         stored = super().evaluations(wanted, source)
         if source == "cloud":
             return stored
         known = {each.version: each for each in self._open} | self._done
-        found: dict[int, Record] = {v: each for v, each in known.items() if v in wanted}
+        found: dict[int, EvaluationRecord] = {v: each for v, each in known.items() if v in wanted}
         # The cloud records an evaluation also if the task has no data there.
         return found | {v: e for v, e in stored.items() if e.summary.figures or v not in found}
 
-    def newest_evaluations(self, source: Source, limit: int) -> list[Record]:
+    def newest_evaluations(self, source: Source, limit: int) -> list[EvaluationRecord]:
         """See ``JobHistory``; of private ones, the newest open one comes first."""
         if source == "cloud" or self.subject is None:
             return super().newest_evaluations(source, limit)
         done = [self._done[version] for version in sorted(self._done, reverse=True)]
-        found: list[Record] = [*self._open[:1], *done]
+        found: list[EvaluationRecord] = [*self._open[:1], *done]
         return found[:limit]
 
     @cached_property
@@ -248,7 +248,7 @@ class JobResults(JobHistory):
         return ""
 
     @staticmethod
-    def _expects_swamped(subject: Subject) -> bool:
+    def _expects_swamped(subject: EvaluatedJob) -> bool:
         privacy = subject.privacy
         if not privacy.evaluation_mu:
             return False

@@ -12,7 +12,7 @@ from sqlalchemy import select
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.query_tables import QueryRow
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.queries.evaluations import NewEvaluation, Subject
+from hetertrain_cloud.control.queries.evaluations import EvaluatedJob, NewEvaluation
 from hetertrain_cloud.control.queries.opening import ACTOR
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.key_holder.key_holders import KeyHolders
@@ -56,6 +56,6 @@ class LastVersions:
                     self._log.warning("evaluation_not_asked", job=job.name, error=str(error))
 
     def _evaluate(self, job: Job) -> None:
-        subject = Subject.of(self._stores, job)
+        subject = EvaluatedJob.of(self._stores, job)
         if subject is not None and subject.is_due and (version := subject.last_version()):
             subject.ask(version, NewEvaluation(), self._key_holders, ACTOR)

@@ -32,7 +32,7 @@ GIVE_UP = timedelta(days=7)
 """After a question's end, so long a key holder is asked to delete its key."""
 
 
-class Opener:
+class QueryOpener:
     """Of one leader's term; one thread owns it."""
 
     def __init__(self, stores: Stores, key_holders: KeyHolders) -> None:

@@ -130,7 +130,7 @@ class Cost:
 
 
 @dataclass(frozen=True, slots=True)
-class Draft:
+class QueryDraft:
     """A question that is not stored, and its vehicles."""
 
     question: QueryRow
@@ -144,7 +144,7 @@ def shuffled(instance: str, nodes: Iterable[str]) -> list[str]:
     return sorted(nodes, key=lambda node: hashlib.sha256(f"{instance} {node}".encode()).digest())
 
 
-def draft(transaction: Transaction, wanted: NewQuestion, key_holders: KeyHolders) -> Draft:
+def draft(transaction: Transaction, wanted: NewQuestion, key_holders: KeyHolders) -> QueryDraft:
     """Work out whom a question would reach, and with how much noise.
 
     Raises:
@@ -161,7 +161,7 @@ def draft_any(
     cost: Cost,
     key_holders: KeyHolders,
     excluded: Container[str] = (),
-) -> Draft:
+) -> QueryDraft:
     """Do as ``draft`` does, for either kind of question; ``excluded`` vehicles are not asked."""
     instance = secrets.token_hex(16)
     name = wanted.name or f"q-{instance[:6]}"
@@ -204,9 +204,9 @@ def draft_any(
     )
     if isinstance(definition, Evaluation):
         figures = expected_metric(definition.metric, question.enough, terms.noise_deviation)
-        return Draft(question, nodes, figures.mean.is_swamped)
+        return QueryDraft(question, nodes, figures.mean.is_swamped)
     expected = expected_errors(definition, question.enough, terms.noise_deviation)
-    return Draft(question, nodes, is_wholly_swamped(expected))
+    return QueryDraft(question, nodes, is_wholly_swamped(expected))
 
 
 def _key_holder(key_holders: KeyHolders, name: str | None) -> NamedKeyHolder:
@@ -223,7 +223,7 @@ def _eligible(transaction: Transaction, labels: dict[str, str]) -> list[str]:
     return [name for name, text in rows if fits(text)]
 
 
-def create(change: Change, drafted: Draft, hours: float) -> QueryRow:
+def create(change: Change, drafted: QueryDraft, hours: float) -> QueryRow:
     """Store a question; the leader takes it from there.
 
     Raises:

@@ -26,7 +26,7 @@ from hetertrain_core.base.text import many
 from hetertrain_core.releases.canary.disagreement import FAULTY_VEHICLES, FLEET_MIN
 from hetertrain_core.releases.canary.shadow import Paired
 from hetertrain_core.releases.phrases import reworded
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.release import DISAGREEMENT, WatchRule
 from hetertrain_core.releases.standing import ReasonCode, Standing
 
@@ -38,7 +38,7 @@ MISFIT = (
 )
 
 
-def status_of(records: Mapping[str, Record], fleet: Fleet, rollout: Rollout) -> ShadowStatus:
+def status_of(records: Mapping[str, ReleaseRecord], fleet: Fleet, rollout: Rollout) -> ShadowStatus:
     """Sum up the disagreements in some records of a release."""
     results = {node: own for node, each in records.items() if (own := each.disagreement)}
     rule, doubtful = rollout.rule, FAULTY_VEHICLES * (len(fleet) >= FLEET_MIN)
@@ -106,7 +106,7 @@ def _shown(
     )
 
 
-def check_rule(watch: str, earlier: Iterable[Record]) -> None:
+def check_rule(watch: str, earlier: Iterable[ReleaseRecord]) -> None:
     """Refuse a rule on the disagreement that is no upper bound, unless the application may report
     a metric of that name. ``earlier`` has the records of the model's other releases.
 
@@ -126,7 +126,9 @@ def is_misfit(rule: WatchRule) -> bool:
     return rule.metric == DISAGREEMENT and (rule.limit is None or rule.worse < 0)
 
 
-def lacking_evidence(rollout: Rollout, records: Mapping[str, Record], now: float) -> list[str]:
+def lacking_evidence(
+    rollout: Rollout, records: Mapping[str, ReleaseRecord], now: float
+) -> list[str]:
     """Warn if the vehicles of a shadow or a stage cannot measure what its rule watches."""
     rule, state = (
         rollout.rule,

@@ -59,7 +59,7 @@ def fallback_text(transaction: Transaction, release: Release) -> tuple[str, bool
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class HeardReleases:
     """What the vehicles' last heartbeats add to the stored verdicts, which a restore sets back."""
 
     nodes: set[str]
@@ -68,7 +68,7 @@ class Heard:
     """The active vehicles that use a release which the database lacks."""
 
 
-def heard_from(transaction: Transaction, states: Iterable[NodeState]) -> Heard:
+def heard_from(transaction: Transaction, states: Iterable[NodeState]) -> HeardReleases:
     """Compare the vehicles' last heartbeats with the stored releases."""
     states = [each for each in states if each.releases]
     used = [
@@ -80,7 +80,9 @@ def heard_from(transaction: Transaction, states: Iterable[NodeState]) -> Heard:
     rows = transaction.scalars(select(Release).options(load_only(Release.manifest))) if used else ()
     known = set(map(digest_of, rows))
     nodes = {node for node, digest in used if digest not in known}
-    return Heard({s.node for s in states}, nodes and nodes & active_vehicles(transaction).keys())
+    return HeardReleases(
+        {s.node for s in states}, nodes and nodes & active_vehicles(transaction).keys()
+    )
 
 
 def _is_from_backup(transaction: Transaction, release: Release) -> bool:
@@ -90,7 +92,7 @@ def _is_from_backup(transaction: Transaction, release: Release) -> bool:
     return transaction.scalar(later.limit(1)) is not None
 
 
-def stranded(transaction: Transaction, release: Release, heard: Heard) -> list[str]:
+def stranded(transaction: Transaction, release: Release, heard: HeardReleases) -> list[str]:
     """Name the active vehicles that have failed a release, and are known to have no other one under
     its model's name.
     """
@@ -106,7 +108,7 @@ def stranded(transaction: Transaction, release: Release, heard: Heard) -> list[s
     return bare
 
 
-def aftermath(transaction: Transaction, release: Release, heard: Heard) -> str:
+def aftermath(transaction: Transaction, release: Release, heard: HeardReleases) -> str:
     """Say what the active vehicles that had a taken-back release run now, by their last reports."""
     had_it = select(ReleaseVerdict.node).where(
         ReleaseVerdict.release == release.name,

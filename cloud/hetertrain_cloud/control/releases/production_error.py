@@ -37,7 +37,7 @@ from hetertrain_core.releases.canary.production_error import (
     judge_production,
     summarise,
 )
-from hetertrain_core.releases.record import Record, usual_metric
+from hetertrain_core.releases.record import ReleaseRecord, usual_metric
 from hetertrain_core.releases.release import WatchRule
 from hetertrain_core.releases.standing import Standing
 
@@ -74,7 +74,7 @@ def assess(
     rollout: Rollout,
     later: Sequence[Rollout],
     fleet: Fleet,
-    records: Mapping[str, Record],
+    records: Mapping[str, ReleaseRecord],
     before: FieldStatus,
     now: datetime,
     *,

@@ -43,7 +43,7 @@ from hetertrain_core.releases.canary.production_error import Window
 from hetertrain_core.releases.canary.shadow import Paired
 from hetertrain_core.releases.messages import Release as SignedRelease
 from hetertrain_core.releases.phrases import reworded
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.standing import Standing
 
 
@@ -156,7 +156,7 @@ def vehicles(database: Database, name: str, limit: int, cursor: str | None) -> P
     return Page(items=items, next_cursor=next_cursor)
 
 
-def _vehicle(release: Release, name: str, record: Record) -> VehicleShown:
+def _vehicle(release: Release, name: str, record: ReleaseRecord) -> VehicleShown:
     own, paired = shadows.of_vehicle(release, record), Paired.from_bytes(record.paired)
     # The field ``change`` is only a shadow's.
     ratio = own.ratio if own and release.shadow_frame and not own.is_unpaired else None
@@ -173,7 +173,7 @@ def _vehicle(release: Release, name: str, record: Record) -> VehicleShown:
     )
 
 
-def _recent(record: Record) -> RecentShown | None:
+def _recent(record: ReleaseRecord) -> RecentShown | None:
     if (window := Window.from_bytes(record.recent)) is None or record.recent_at is None:
         return None
     value = None if isnan(window.value) else window.value

@@ -30,13 +30,13 @@ from hetertrain_cloud.control.releases import verdicts
 from hetertrain_cloud.control.releases.create import defaults
 from hetertrain_cloud.control.releases.disagreements import check_rule
 from hetertrain_cloud.control.releases.rollout.rollout import (
-    Step,
+    RolloutStep,
     fill_stage,
     measured_vehicles,
     step,
 )
 from hetertrain_cloud.control.releases.rollout.rollout_state import Fleet, Rollout
-from hetertrain_cloud.decisions.lifecycle import ENDED, OFFERED, UNDER_WAY, Cause, Phase, after
+from hetertrain_cloud.decisions.lifecycle import ENDED, OFFERED, UNDER_WAY, Phase, PhaseCause, after
 from hetertrain_cloud.schemas.acceptance import AcceptedCodes
 from hetertrain_cloud.schemas.fields import VERSION_WORDS, Body, Labels, Name, VersionName
 from hetertrain_cloud.schemas.releases import ReleasePreview
@@ -45,7 +45,7 @@ from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.signals.declaration import SignalInput
 from hetertrain_core.releases.interface import compact
 from hetertrain_core.releases.messages import Release as SignedRelease
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.release import WATCH_CHARACTERS_MAX, Manifest, chosen_watch
 from hetertrain_core.releases.standing import Standing
 
@@ -244,7 +244,9 @@ def end_export(
         origin = release.origin.changed(downloads=downloads, code=code, doubts=doubts)
         release.origin = origin if failure else restate(origin)
         release.facts = facts
-        _transition(change, release, Cause.EXPORT_FAILED if failure else Cause.EXPORTED, failure)
+        _transition(
+            change, release, PhaseCause.EXPORT_FAILED if failure else PhaseCause.EXPORTED, failure
+        )
 
 
 def refuse_files(change: Change, release: Release, code: str, reason: str) -> None:
@@ -253,7 +255,7 @@ def refuse_files(change: Change, release: Release, code: str, reason: str) -> No
     assert unverified is not None, "only such files are refused"
     with change.to(release, "release_failed"):
         release.origin = release.origin.changed(unverified=unverified.changed(refusal=code))
-        _transition(change, release, Cause.FILE_REFUSED, reason)
+        _transition(change, release, PhaseCause.FILE_REFUSED, reason)
 
 
 def sign(change: Change, release: Release, signed: SignedRelease, *, needs_approval: bool) -> None:
@@ -367,10 +369,10 @@ def roll_back(change: Change, release: Release, reason: str) -> None:
     if release.state in ENDED:
         raise conflict("release_ended", f"{release.name} is {label(release.state)}")
     with change.to(release, "release_taken_back"):
-        _transition(change, release, Cause.TAKEN_BACK, reason)
+        _transition(change, release, PhaseCause.TAKEN_BACK, reason)
 
 
-def _transition(change: Change, release: Release, cause: Cause, reason: str = "") -> None:
+def _transition(change: Change, release: Release, cause: PhaseCause, reason: str = "") -> None:
     """Take a transition. Nothing else changes a release's phase."""
     release.state = after(release.state, cause)
     release.state_at, release.reason = change.now, reason
@@ -378,14 +380,16 @@ def _transition(change: Change, release: Release, cause: Cause, reason: str = ""
 
 def _begin(change: Change, release: Release, *, needs_approval: bool = False) -> None:
     if needs_approval:
-        _transition(change, release, Cause.APPROVAL_REQUESTED)
+        _transition(change, release, PhaseCause.APPROVAL_REQUESTED)
         return
     if promotion := release.origin.promotion:
         # The shadow may have reached more vehicles than the first stage has.
         release.shares, release.place_max = defaults.shares_from(promotion.share), -1
     _place(release, fill_stage(rollout_of(release), active_vehicles(change.transaction)))
     _transition(
-        change, release, Cause.SHADOW_BEGUN if release.frame is None else Cause.ROLLOUT_BEGUN
+        change,
+        release,
+        PhaseCause.SHADOW_BEGUN if release.frame is None else PhaseCause.ROLLOUT_BEGUN,
     )
 
 
@@ -440,7 +444,7 @@ def digest_of(release: Release) -> str:
     return hashlib.sha256(release.manifest.encode()).hexdigest()
 
 
-def next_step(transaction: Transaction, release: Release, now: datetime) -> Step:
+def next_step(transaction: Transaction, release: Release, now: datetime) -> RolloutStep:
     """Return what the stored verdicts mean for a release."""
     records = verdicts.of_release(transaction, release)
     rollout, fleet = rollout_of(release), active_vehicles(transaction)
@@ -448,7 +452,9 @@ def next_step(transaction: Transaction, release: Release, now: datetime) -> Step
     return step(rollout, fleet, records, now.timestamp(), measured=measured)
 
 
-def earlier_records(transaction: Transaction, release: Release) -> Iterator[tuple[str, Record]]:
+def earlier_records(
+    transaction: Transaction, release: Release
+) -> Iterator[tuple[str, ReleaseRecord]]:
     """Yield each vehicle with its records of the other releases under a release's name."""
     others = select(Release.name).where(
         Release.model == release.model, Release.name != release.name
@@ -457,7 +463,7 @@ def earlier_records(transaction: Transaction, release: Release) -> Iterator[tupl
         yield node, record
 
 
-def apply(change: Change, release: Release, decided: Step) -> None:
+def apply(change: Change, release: Release, decided: RolloutStep) -> None:
     """Store a step of the state machine."""
     if not decided.ends_stage:  # Vehicles have joined or left.
         _place(release, decided.rollout)
@@ -472,7 +478,9 @@ def apply(change: Change, release: Release, decided: Step) -> None:
     with change.to(release, "release_advanced"):
         _place(release, decided.rollout)
         is_last = decided.rollout.state == Phase.COMPLETE
-        _transition(change, release, Cause.LAST_STAGE_ENDED if is_last else Cause.STAGE_ENDED)
+        _transition(
+            change, release, PhaseCause.LAST_STAGE_ENDED if is_last else PhaseCause.STAGE_ENDED
+        )
 
 
 def input_of(release: Release) -> SignalInput | None:

@@ -36,7 +36,7 @@ from hetertrain_core.evaluation.influence import speak_for
 from hetertrain_core.evaluation.names import direction_of
 from hetertrain_core.releases.canary.detections import COSTS
 from hetertrain_core.releases.canary.shadow import Paired, Reference
-from hetertrain_core.releases.record import Record, usual_metric
+from hetertrain_core.releases.record import ReleaseRecord, usual_metric
 from hetertrain_core.releases.release import WatchRule
 
 _DIRECTIONS: dict[int, Direction] = {1: "min", -1: "max"}
@@ -111,7 +111,7 @@ def keep(transaction: Transaction, release: Release) -> None:
     release.origin = release.origin.changed(**kept)
 
 
-def of_vehicle(release: Release, record: Record) -> VehicleComparison | None:
+def of_vehicle(release: Release, record: ReleaseRecord) -> VehicleComparison | None:
     """Return a vehicle's comparison in the canary period, or else as a shadow."""
     rule = WatchRule.parse(release.watch) if release.watch else None
     if outputs := record.disagreement:
@@ -126,7 +126,7 @@ def of_vehicle(release: Release, record: Record) -> VehicleComparison | None:
     return VehicleComparison(verdict=verdict, ratio=_ratio(own), is_unpaired=own.is_unpaired)
 
 
-def _is_about_outputs(release: Release, records: Mapping[str, Record]) -> bool:
+def _is_about_outputs(release: Release, records: Mapping[str, ReleaseRecord]) -> bool:
     """Tell whether a shadow is shown by its disagreement. Without a rule, errors say more."""
     num = sum(bool(each.paired) for each in records.values())
     num_outputs = sum(bool(each.disagreement) for each in records.values())

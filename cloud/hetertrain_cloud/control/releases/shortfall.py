@@ -17,7 +17,7 @@ from hetertrain_core.evaluation.names import direction_of
 from hetertrain_core.releases.canary.detections import Detections
 from hetertrain_core.releases.canary.production_error import Window
 from hetertrain_core.releases.changed_task import ERROR_FACTOR, far_worse
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 
 FEW_VEHICLES = 30
 _SQUARED = re.compile(r"(?<![a-z])(n?msl?e|l2)|(?<!root.mean.)squared|loss", re.IGNORECASE)
@@ -33,7 +33,7 @@ def find_shortfall(
     origin: Origin,
     watched: tuple[str, str],
     windows: Mapping[str, Window],
-    records: Mapping[str, Record],
+    records: Mapping[str, ReleaseRecord],
     num_vehicles: int,
 ) -> Shortfall | None:
     """Judge the metric of the vehicles' windows, and then the job's headline metric.
@@ -82,7 +82,9 @@ def find_shortfall(
     return None
 
 
-def _detector_scores(metric: str, records: Mapping[str, Record]) -> dict[str, tuple[float, float]]:
+def _detector_scores(
+    metric: str, records: Mapping[str, ReleaseRecord]
+) -> dict[str, tuple[float, float]]:
     """Return the score and its standard error of each vehicle that reports a detector's counts."""
     totals = {
         node: Detections().plus(means, each.reports)

@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control import shards
 from hetertrain_cloud.control.db.tables import Node
-from hetertrain_cloud.control.nodes.release_news import Heard
+from hetertrain_cloud.control.nodes.release_news import HeardState
 from hetertrain_cloud.control.releases.releases import IS_VEHICLE
 from hetertrain_cloud.decisions.usual_route import DIRECT
 from hetertrain_core.identity.security import is_signed_by
@@ -42,7 +42,7 @@ class Speaker:
     ignored_at: datetime | None
 
 
-class Statement(NamedTuple):
+class OwnStates(NamedTuple):
     """The states that count as a vehicle's own. Unless they are current, only a verdict is new."""
 
     states: States
@@ -73,19 +73,19 @@ class Speakers:
         self._now = now
         self._gateways = shards.known_gateways(transaction, expelled)
 
-    def own(self, heard: Heard) -> Statement | None:
+    def own(self, heard: HeardState) -> OwnStates | None:
         """Return what a heartbeat says about releases, or None if another may have written it."""
         node, releases = heard.state.node, heard.state.releases
         speaker, certificate = self.by_node[node], self._rows[node][1] or ""
         if signed := verified(node, releases, partial(is_signed_by, certificate)):
             is_current = heard.is_current and self._is_newest(speaker, heard, signed.signed_at)
             speaker.signed_at = speaker.signed_at or datetime.fromtimestamp(0, UTC)
-            return Statement(signed.states, is_current, lacks_recent=signed.lacks_recent)
+            return OwnStates(signed.states, is_current, lacks_recent=signed.lacks_recent)
         if speaker.signed_at is not None or not self._is_usual(speaker, heard):
             return None
-        return Statement(without_signature(releases), heard.is_current, heard.via)
+        return OwnStates(without_signature(releases), heard.is_current, heard.via)
 
-    def _is_newest(self, speaker: Speaker, heard: Heard, seconds: int) -> bool:
+    def _is_newest(self, speaker: Speaker, heard: HeardState, seconds: int) -> bool:
         """Tell a signed report from a replay. Its usual route is believed, since clocks jump."""
         is_usual, before = self._is_usual(speaker, heard), speaker.signed_at
         if seconds > (self._now + CLOCK_LEAD_MAX).timestamp():
@@ -96,7 +96,7 @@ class Speakers:
             speaker.signed_at = at
         return at == speaker.signed_at
 
-    def _is_usual(self, speaker: Speaker, heard: Heard) -> bool:
+    def _is_usual(self, speaker: Speaker, heard: HeardState) -> bool:
         """Tell whether a heartbeat came by its vehicle's usual route, and update that route."""
         gateways, route = self._gateways, self._gateways.route_of(heard.via)
         has_no_vehicles = heard.state.job == topics.NO_JOB and heard.via not in gateways.shards

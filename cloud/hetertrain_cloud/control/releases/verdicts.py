@@ -14,38 +14,38 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.db.database import once
 from hetertrain_cloud.control.db.tables import Json, Release, ReleaseVerdict
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.standing import GONE, ReasonCode
 
 TIMES = ("heard_at", "progress_at", "recent_at")
 _COLUMNS = tuple(str(each.name) for each in ReleaseVerdict.__table__.columns)
-_FIELDS = tuple(each.name for each in fields(Record))
+_FIELDS = tuple(each.name for each in fields(ReleaseRecord))
 
 
 def read(
     transaction: Transaction, *which: ColumnElement[bool]
-) -> Iterator[tuple[str, str, Record]]:
+) -> Iterator[tuple[str, str, ReleaseRecord]]:
     """Yield records, each after the names of its release and its vehicle."""
     yield from map(parse, transaction.execute(select(ReleaseVerdict.__table__).where(*which)))
 
 
-def of_release(transaction: Transaction, release: Release) -> Mapping[str, Record]:
+def of_release(transaction: Transaction, release: Release) -> Mapping[str, ReleaseRecord]:
     """Return a release's records by vehicle, in the order of their names."""
 
-    def query() -> dict[str, Record]:
+    def query() -> dict[str, ReleaseRecord]:
         rows = read(transaction, ReleaseVerdict.release == release.name)
         return {node: record for _, node, record in sorted(rows, key=itemgetter(1))}
 
     return once(transaction, ("verdicts", release.name), query)
 
 
-def parse(row: Sequence[Any]) -> tuple[str, str, Record]:
+def parse(row: Sequence[Any]) -> tuple[str, str, ReleaseRecord]:
     """Return the release, the vehicle and the record in a row of the table."""
     plain = dict(zip(_COLUMNS, row, strict=True))
     for name in TIMES:
         plain[name] = plain[name] and plain[name].timestamp()
     plain["codes"] = ReasonCode(plain["codes"])
-    return plain.pop("release"), plain.pop("node"), Record(**plain)
+    return plain.pop("release"), plain.pop("node"), ReleaseRecord(**plain)
 
 
 def has_code(codes: ReasonCode) -> ColumnElement[bool]:
@@ -54,10 +54,12 @@ def has_code(codes: ReasonCode) -> ColumnElement[bool]:
 
 
 IS_UNFIT = has_code(ReasonCode.UNFIT) & ReleaseVerdict.state.not_in(GONE)
-"""The condition of ``Record.awaits_application``."""
+"""The condition of ``ReleaseRecord.awaits_application``."""
 
 
-def write(transaction: Transaction, records: Mapping[tuple[str, str], Record | None]) -> None:
+def write(
+    transaction: Transaction, records: Mapping[tuple[str, str], ReleaseRecord | None]
+) -> None:
     """Replace records, by release and vehicle; None deletes one."""
     connection = transaction.connection()  # It spares the ORM's work on each row.
     for name in sorted({release for release, _ in records}):

@@ -22,7 +22,7 @@ class NotLeaderError(TransportError):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Member:
+class RunningReplica:
     """One control plane that runs."""
 
     name: str
@@ -49,9 +49,9 @@ class Leadership:
         """Since when nobody leads, if that is longer than a failover takes."""
         return None
 
-    def members(self) -> tuple[Member, ...]:
+    def members(self) -> tuple[RunningReplica, ...]:
         """Return the control planes that run, by name."""
-        own = Member(
+        own = RunningReplica(
             name=self.name, version=__version__, started_at=self.started_at, is_leader=True
         )
         return (own,)

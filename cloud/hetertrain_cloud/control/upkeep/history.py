@@ -12,7 +12,7 @@ from sqlalchemy import delete, func, select
 
 from hetertrain_cloud.control.alerts import alerts
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.tables import Sample
+from hetertrain_cloud.control.db.tables import FleetSample
 from hetertrain_cloud.control.nodes.live import ONLINE_SECONDS
 from hetertrain_cloud.control.plane import ControlPlane
 
@@ -23,12 +23,12 @@ def record(plane: ControlPlane) -> None:
     """Add a row if it is time for one, and delete those that are too old."""
     now = plane.now()
     with plane.database.read() as transaction:
-        newest = transaction.scalar(select(func.max(Sample.at)))
+        newest = transaction.scalar(select(func.max(FleetSample.at)))
     is_due = newest is None or now - newest >= PERIOD
     if not is_due or plane.live.listens_seconds < ONLINE_SECONDS:
         return
     nodes = plane.fleet.census(now).total
-    sample = Sample(
+    sample = FleetSample(
         at=now,
         online=nodes.online,
         training=sum(nodes.by_doing[doing] for doing in ("training", "flushing", "holding")),
@@ -36,11 +36,11 @@ def record(plane: ControlPlane) -> None:
     )
     with plane.database.begin() as transaction:
         transaction.add(sample)
-        transaction.execute(delete(Sample).where(Sample.at < now - KEPT))
+        transaction.execute(delete(FleetSample).where(FleetSample.at < now - KEPT))
 
 
-def samples(database: Database, now: datetime) -> Sequence[Sample]:
+def samples(database: Database, now: datetime) -> Sequence[FleetSample]:
     """Return the rows of the last 24 hours, oldest first."""
-    query = select(Sample).where(Sample.at >= now - KEPT).order_by(Sample.at)
+    query = select(FleetSample).where(FleetSample.at >= now - KEPT).order_by(FleetSample.at)
     with database.read() as transaction:
         return transaction.scalars(query).all()

@@ -19,7 +19,7 @@ from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.tables import AuditHead, Job, Node, Participation
 from hetertrain_cloud.control.nodes.events import AT_WORK
 from hetertrain_cloud.control.nodes.fleet import doing_now
-from hetertrain_cloud.control.nodes.job_news import LOST, UNCOUNTED, Part, Report
+from hetertrain_cloud.control.nodes.job_news import LOST, UNCOUNTED, JobPart, JobReport
 from hetertrain_cloud.control.nodes.share import STORED, Share
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.coverage import ENOUGH_VEHICLES
@@ -49,7 +49,7 @@ class _Roll:
     unreported: dict[str, Share] = field(default_factory=dict)
 
 
-class Ledger:
+class ParticipationLedger:
     """Keeps the table ``participation`` and the jobs' tallies current."""
 
     def __init__(self, plane: ControlPlane) -> None:
@@ -71,7 +71,7 @@ class Ledger:
         """Store what vehicles have reported, and count again. A failed call can be repeated."""
         if (began := self._live.clock()) < self._due_at and not is_last:
             return
-        news, by_job = self._live.job_news.peek(), defaultdict[str, dict[str, Report]](dict)
+        news, by_job = self._live.job_news.peek(), defaultdict[str, dict[str, JobReport]](dict)
         for (name, node), report in news.items():
             by_job[name][node] = report
         with self._plane.database.read() as transaction:
@@ -94,7 +94,7 @@ class Ledger:
         if any(tally_of(job).eligible > BATCH for job in jobs):
             self._due_at = began + min((self._live.clock() - began) / CORE_SHARE, PAUSE_SECONDS_MAX)
 
-    def _store(self, job: Job, reports: Mapping[str, Report]) -> None:
+    def _store(self, job: Job, reports: Mapping[str, JobReport]) -> None:
         names, mine = sorted(reports), Participation.job == job.name
         known = select(Node.name, Participation).where(_IS_VEHICLE)
         known = known.outerjoin(Participation, mine & (Participation.node == Node.name))
@@ -135,11 +135,11 @@ class Ledger:
                 roll.unreported[node] = Share.read(share)
                 continue
             roll.counts[kind] += 1
-            if kind == Part.READY:
+            if kind == JobPart.READY:
                 roll.ready.add(node)
             elif kind in LOST:
                 roll.lost[node] = part, reason
-            elif kind == Part.TRAINED and reason not in ("", UNCOUNTED):
+            elif kind == JobPart.TRAINED and reason not in ("", UNCOUNTED):
                 files, rows_skipped = map(int, reason.split())
                 roll.skipped.update(skipping=1, skipped_files=files, skipped_rows=rows_skipped)
         if job.trains:
@@ -150,16 +150,16 @@ class Ledger:
         counts = roll.counts.copy()
         for node in roll.ready & self._live.working() if job.trains else ():
             if self._is_in_first_turn(job, node):
-                counts[Part.READY] -= 1
+                counts[JobPart.READY] -= 1
                 counts["starting"] += 1
         for node, share in roll.unreported.items():
             counts[self._without_report(job, node, share, running)] += 1
         # With fewer vehicles left, the operator should decide, and can label them one by one.
-        has_enough = counts[Part.TRAINED] + counts[Part.READY] >= ENOUGH_VEHICLES
+        has_enough = counts[JobPart.TRAINED] + counts[JobPart.READY] >= ENOUGH_VEHICLES
         shown: dict[str, str] = {
-            Part.INTERRUPTED: "failed",
-            Part.UNSUITED: "exempt",
-            Part.OPTED_OUT: "exempt" if has_enough else "declined",
+            JobPart.INTERRUPTED: "failed",
+            JobPart.UNSUITED: "exempt",
+            JobPart.OPTED_OUT: "exempt" if has_enough else "declined",
         }
         for part, kind in shown.items():
             counts[kind] += counts.pop(part, 0)
@@ -202,26 +202,29 @@ class Ledger:
                 transaction.execute(same.values(tally=plain))
 
 
-def _softened(job: Job, row: Participation | None, report: Report) -> Report:
+def _softened(job: Job, row: Participation | None, report: JobReport) -> JobReport:
     """Take a failure for an interruption if the vehicle has trained with the same code."""
     is_proven = (
-        row and row.part in (Part.TRAINED, Part.INTERRUPTED) and row.code == job.assigned_code
+        row and row.part in (JobPart.TRAINED, JobPart.INTERRUPTED) and row.code == job.assigned_code
     )
-    if is_proven and report.part == Part.FAILED:
-        return Report(Part.INTERRUPTED, report.reason)
+    if is_proven and report.part == JobPart.FAILED:
+        return JobReport(JobPart.INTERRUPTED, report.reason)
     return report
 
 
-def _is_news(job: Job, row: Participation | None, report: Report) -> bool:
+def _is_news(job: Job, row: Participation | None, report: JobReport) -> bool:
     if row is None:
         return True
-    before = Report(Part(row.part), row.reason)
+    before = JobReport(JobPart(row.part), row.reason)
     if not job.trains:  # Neither a repair nor a new fault changes what the job has made.
-        return before.part == Part.READY and report.part != Part.READY
+        return before.part == JobPart.READY and report.part != JobPart.READY
     if before.part in LOST and row.code != job.assigned_code:
         return True
     # A vehicle declines a private job when it has sent all of its reports.
-    is_done = before.part == Part.TRAINED and report.part in (Part.DECLINED, Part.OPTED_OUT)
+    is_done = before.part == JobPart.TRAINED and report.part in (
+        JobPart.DECLINED,
+        JobPart.OPTED_OUT,
+    )
     if is_done and job.specification.get("privacy") is not None:
         return False
     return report != before and report.replaces(before)

@@ -14,11 +14,11 @@ from sqlalchemy import select
 from sqlalchemy.exc import SQLAlchemyError
 
 from hetertrain._export import WEIGHTS
-from hetertrain._export.file_figures import Measurement, Measuring, digests_of, parse_headline
+from hetertrain._export.file_figures import FileMeasurement, Measuring, digests_of, parse_headline
 from hetertrain._sandbox.task_process import export_task, measure_task
 from hetertrain._task.names import Names
 from hetertrain_cloud.control.db.audit import Change
-from hetertrain_cloud.control.db.origin import Figure, Origin, Unverified, json_of
+from hetertrain_cloud.control.db.origin import Origin, RecordedFigure, Unverified, json_of
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job, Json, Release, number_after
 from hetertrain_cloud.control.jobs.models import model_file
@@ -71,7 +71,7 @@ class _Told:
     names: Names = field(default_factory=Names)
     runtime: str = ""
     unverified: Unverified | None = None
-    measurement: Measurement | None = None
+    measurement: FileMeasurement | None = None
     warnings: list[str] = field(default_factory=list)
 
 
@@ -200,7 +200,7 @@ def _restated(origin: Origin, told: _Told) -> Origin:
     return origin if unverified is None else measurements.without_figures(origin, unverified)
 
 
-def _record(change: Change, name: str, manifest: str, found: Measurement) -> None:
+def _record(change: Change, name: str, manifest: str, found: FileMeasurement) -> None:
     """State the cloud's own measurement. Without it, the release stays one that needs another."""
     files = digests_of(Manifest.model_validate_json(manifest))
     with suppress(ProblemError):  # It was taken back meanwhile, or its manifest has no room.
@@ -266,7 +266,7 @@ def _remedy(plane: ControlPlane, job: Job, version: int) -> str:
     )
 
 
-def _basis(figure: Figure) -> Basis:
+def _basis(figure: RecordedFigure) -> Basis:
     basis = Basis(nodes=figure.nodes, examples=figure.examples, text=figure.basis)
     if (private := figure.private) is None:
         return basis

@@ -16,8 +16,8 @@ from hetertrain_cloud.control.db.tables import (
     AuditEntry,
     AuditHead,
     EnrolmentToken,
+    LoginSession,
     Node,
-    Session,
     Token,
 )
 from hetertrain_cloud.control.jobs import jobs
@@ -48,7 +48,7 @@ class Retention:
         jobs.clean_up(plane.jobs_directory)
         forget_half_written(plane.jobs_directory, now)
         with plane.database.begin() as transaction:
-            transaction.execute(delete(Session).where(Session.expires_at < now))
+            transaction.execute(delete(LoginSession).where(LoginSession.expires_at < now))
         if (days := self._settings.credential_retention_days) is not None:
             before, is_unused = (
                 now - timedelta(days=days),

@@ -16,7 +16,7 @@ from sqlalchemy import delete, select
 from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
-from hetertrain_cloud.control.nodes.release_news import Heard
+from hetertrain_cloud.control.nodes.release_news import HeardState
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.releases import (
     production_error,
@@ -32,13 +32,13 @@ from hetertrain_cloud.control.releases.rollout.assigned_releases import (
     frames_of,
 )
 from hetertrain_cloud.control.releases.rollout.rollout_state import Fleet, Labels, Rollout
-from hetertrain_cloud.control.releases.speakers import Speakers, Statement
+from hetertrain_cloud.control.releases.speakers import OwnStates, Speakers
 from hetertrain_cloud.decisions.lifecycle import OFFERED, Phase
 from hetertrain_cloud.schemas.production_error import FieldStatus
 from hetertrain_core.protocol.messages import ReleaseState
 from hetertrain_core.releases.canary.detections import COSTS
 from hetertrain_core.releases.phrases import codes_of
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.standing import PRESENT, ReasonCode
 
 ACTOR = "control plane"
@@ -63,7 +63,7 @@ class Rollouts:
         self._revisions: dict[str, int] = {}
         self._rollouts: dict[str, Rollout] = {}
         """By digest, the newest first."""
-        self._records: dict[str, dict[str, Record]] = {}
+        self._records: dict[str, dict[str, ReleaseRecord]] = {}
         """By vehicle and digest."""
         self._is_loaded = False
         self._expelled: dict[str, bool] = {}
@@ -97,7 +97,9 @@ class Rollouts:
                 self._store(changed, changes)
         queue.forget(news)
 
-    def _after(self, node: str, news: Sequence[Heard], sources: Speakers) -> dict[str, Record]:
+    def _after(
+        self, node: str, news: Sequence[HeardState], sources: Speakers
+    ) -> dict[str, ReleaseRecord]:
         """Return a vehicle's records after those heartbeats that count as its own."""
         records, now, speaker = (
             self._records.get(node, {}),
@@ -112,7 +114,9 @@ class Rollouts:
                 speaker.ignored_at = now.replace(minute=0, second=0, microsecond=0)  # Few writes.
         return records
 
-    def _with(self, before: dict[str, Record], own: Statement, now: float) -> dict[str, Record]:
+    def _with(
+        self, before: dict[str, ReleaseRecord], own: OwnStates, now: float
+    ) -> dict[str, ReleaseRecord]:
         """Return a vehicle's records after one statement, and note whose word each rests on."""
         states = [
             replace(each, is_good=None)
@@ -129,13 +133,13 @@ class Rollouts:
                     after[said.release] = replace(record, relayed_by=own.relayed_by)
         return after
 
-    def _needs_counts(self, said: ReleaseState, records: Mapping[str, Record]) -> bool:
+    def _needs_counts(self, said: ReleaseState, records: Mapping[str, ReleaseRecord]) -> bool:
         """Tell whether a detector's pass must wait for its counts, by which the fleet decides."""
         rollout, known = self._rollouts.get(said.release), records.get(said.release)
         is_detector = rollout is not None and rollout.rule and rollout.rule.metric in COSTS
         return bool(is_detector and said.is_good and not (known and known.paired))
 
-    def _is_new_verdict(self, said: ReleaseState, records: Mapping[str, Record]) -> bool:
+    def _is_new_verdict(self, said: ReleaseState, records: Mapping[str, ReleaseRecord]) -> bool:
         known, rollout = records.get(said.release), self._rollouts.get(said.release)
         is_open = rollout is not None and not rollout.is_retired
         return is_open and said.is_good not in (None, known and known.is_good)
@@ -171,7 +175,7 @@ class Rollouts:
         self.hear()
         self._drop_forgeable(expelled)
         fleet = cache(self._read_fleet)
-        by_digest: dict[str, dict[str, Record]] = {digest: {} for digest in self._rollouts}
+        by_digest: dict[str, dict[str, ReleaseRecord]] = {digest: {} for digest in self._rollouts}
         for node, records in self._records.items():
             for digest, record in records.items():
                 by_digest[digest][node] = record
@@ -187,7 +191,7 @@ class Rollouts:
             return releases.active_vehicles(transaction)
 
     def _assess(
-        self, fleet: Callable[[], Fleet], records: Mapping[str, Mapping[str, Record]]
+        self, fleet: Callable[[], Fleet], records: Mapping[str, Mapping[str, ReleaseRecord]]
     ) -> None:
         now, newest_first = self._plane.now(), list(self._rollouts.values())
         pause = (
@@ -213,7 +217,7 @@ class Rollouts:
             self._fields[rollout.name] = status
 
     def _step(
-        self, rollout: Rollout, fleet: Callable[[], Fleet], records: Mapping[str, Record]
+        self, rollout: Rollout, fleet: Callable[[], Fleet], records: Mapping[str, ReleaseRecord]
     ) -> None:
         status = self._fields[rollout.name]
         is_doubtful = status.state == "uncertain" and rollout.state == Phase.COMPLETE
@@ -251,7 +255,7 @@ class Rollouts:
                 rollout, status.model_copy(update={"kept": kept, "has_decayed": has_decayed})
             )
 
-    def _earlier(self, rollout: Rollout) -> Iterator[tuple[str, Record]]:
+    def _earlier(self, rollout: Rollout) -> Iterator[tuple[str, ReleaseRecord]]:
         """Yield each vehicle with its records of the other releases under a release's name."""
         others = {d for d, each in self._rollouts.items() if each.job == rollout.job}
         others.discard(rollout.digest)
@@ -290,7 +294,9 @@ class Rollouts:
         self.revision += 1
 
     def _store(
-        self, changed: dict[str, dict[str, Record]], sources: Sequence[dict[str, object]] = ()
+        self,
+        changed: dict[str, dict[str, ReleaseRecord]],
+        sources: Sequence[dict[str, object]] = (),
     ) -> None:
         """Store vehicles' records, together with the result of ``Speakers.changes``."""
         rows = {}

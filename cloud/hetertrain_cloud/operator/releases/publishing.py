@@ -23,7 +23,7 @@ from hetertrain_cloud.operator.releases.publishers import Keys as Keys
 from hetertrain_cloud.operator.releases.publishers import Signer
 from hetertrain_cloud.operator.releases.release_measuring import check_samples, measured
 from hetertrain_cloud.operator.releases.release_rule import agreed_rule
-from hetertrain_cloud.operator.releases.release_terms import Terms
+from hetertrain_cloud.operator.releases.release_terms import ReleaseTerms
 from hetertrain_cloud.operator.summaries import latest_figures
 from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.text.labels import label
@@ -70,7 +70,7 @@ def create_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
     name = _checked_name(client, release.name, a.job, body.get("model"))
     _check_audience(client, release, a.job, labels, is_for_all=is_for_all)
     watch, reports = agreed_rule(client, release, a.watch, a.reports)
-    terms = Terms(
+    terms = ReleaseTerms(
         name=name,
         job=a.job,
         version=int(release.version) if version is None else version,
@@ -148,7 +148,7 @@ def _check_audience(
 
 
 @working("Waiting for the export")
-def _wait_for_export(client: Client, release: ReleaseStory, terms: Terms) -> ReleaseStory:
+def _wait_for_export(client: Client, release: ReleaseStory, terms: ReleaseTerms) -> ReleaseStory:
     give_up_at = time.monotonic() + EXPORT_SECONDS_MAX
     while release.state == Phase.EXPORTING:
         if time.monotonic() > give_up_at:
@@ -219,7 +219,7 @@ def sign_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
     if release.state != Phase.UNSIGNED:
         raise ControlError("release_not_unsigned", f"{a.name} is {label(release.state)}")
     check_samples(samples := getattr(a, "sample", []))
-    shown = Terms.shown(release)
+    shown = ReleaseTerms.shown(release)
     typed = {n: value for n in asdict(shown) if (value := getattr(a, n, None)) is not None}
     terms = replace(shown, **typed)
     terms.require(shown)
@@ -286,7 +286,7 @@ def _sign(
     client: Client,
     release: ReleaseStory,
     signer: Signer,
-    terms: Terms,
+    terms: ReleaseTerms,
     accepting: Mapping[str, Any],
 ) -> ReleaseStory:
     """Sign the manifest that the cloud has made, if it states exactly these terms."""

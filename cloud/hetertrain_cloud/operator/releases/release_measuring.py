@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING
 
 from hetertrain._cli.progress import working
 from hetertrain._export.file_figures import (
-    Measured,
-    Measurement,
+    FileMeasurement,
     Measuring,
+    MeasuringOutcome,
     can_run,
     digests_of,
     parse_headline,
@@ -28,7 +28,7 @@ from hetertrain._export.file_figures import (
 )
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.operator.releases.publishers import Keys
-from hetertrain_cloud.operator.releases.release_terms import Terms, read_manifest
+from hetertrain_cloud.operator.releases.release_terms import ReleaseTerms, read_manifest
 from hetertrain_cloud.operator.releases.samples import sample_of
 from hetertrain_cloud.operator.transport import Client
 from hetertrain_core.base.acceptance import refusal_text
@@ -58,7 +58,7 @@ def check_samples(folders: Sequence[Path]) -> None:
 def measured(
     client: Client,
     release: ReleaseStory,
-    terms: Terms,
+    terms: ReleaseTerms,
     samples: Sequence[Path],
     accept: Collection[str],
     *,
@@ -87,7 +87,7 @@ def measured(
         _note_unused(samples, "the cloud says that it has verified the files against the model")
         return release
     manifest, found = read_manifest(release.manifest.encode()), release.origin.measurement
-    terms.require(Terms.of(manifest, shadow=terms.shadow))
+    terms.require(ReleaseTerms.of(manifest, shadow=terms.shadow))
     if not all(map(can_run, unverified.files)):
         _note_unused(samples, "a file has a format that cannot be run here")
     if samples or found is None:
@@ -101,8 +101,8 @@ def measured(
 
 def check_figures(
     release: ReleaseStory,
-    found: Measurement | None,
-    terms: Terms,
+    found: FileMeasurement | None,
+    terms: ReleaseTerms,
     accept: Collection[str],
     *,
     is_waived: bool,
@@ -140,7 +140,7 @@ def _attempt(
     unverified: Unverified,
     manifest: Manifest,
     folders: Sequence[Path],
-) -> Measurement | None:
+) -> FileMeasurement | None:
     """Measure the files, or else say why that has failed."""
     obstacle = unverified.obstacle
     if folders and all(map(can_run, unverified.files)):
@@ -176,7 +176,7 @@ def _measure(
     manifest: Manifest,
     folders: Sequence[Path],
     work: Path,
-) -> Measurement:
+) -> FileMeasurement:
     from hetertrain._sandbox.task_process import measure_task
 
     code, files, weights = work / "code", work / "files", work / "version.safetensors"
@@ -228,13 +228,13 @@ def _report(
     client: Client,
     release: ReleaseStory,
     manifest: Manifest,
-    found: Measurement | None,
+    found: FileMeasurement | None,
     accept: Collection[str],
     *,
     is_waived: bool,
 ) -> ReleaseStory:
     """Send the figures, and insist that nothing else in the manifest has changed."""
-    body = Measured(files=digests_of(manifest), measurement=found).model_dump()
+    body = MeasuringOutcome(files=digests_of(manifest), measurement=found).model_dump()
     stated = client.send(routes.measure_release(release.name, body=body | {"accept": [*accept]}))
     if found is not None and not is_waived:
         manifest = read_manifest(with_figures(manifest, found).text().encode())

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.operator.releases.proofs import Proven, name_of
 from hetertrain_cloud.operator.releases.publishers import Keys, Signer
-from hetertrain_cloud.operator.releases.release_terms import Terms, read_manifest
+from hetertrain_cloud.operator.releases.release_terms import ReleaseTerms, read_manifest
 from hetertrain_cloud.text.labels import label
 from hetertrain_core.base.errors import ControlError, CredentialError
 from hetertrain_core.base.text import printable
@@ -29,7 +29,7 @@ SERIAL_LEAD_MAX = 86_400_000
 
 
 def first_signature(
-    release: ReleaseStory, signer: Signer, terms: Terms, earlier: Iterable[Proven]
+    release: ReleaseStory, signer: Signer, terms: ReleaseTerms, earlier: Iterable[Proven]
 ) -> dict[str, object]:
     """Sign the manifest that the cloud has made, if it states exactly these terms.
 
@@ -39,7 +39,7 @@ def first_signature(
     if not (text := release.manifest.encode()):
         raise ControlError("release_not_unsigned", f"{terms.name} is {label(release.state)}")
     manifest = read_manifest(text)
-    terms.require(stated := Terms.of(manifest, shadow=terms.shadow))
+    terms.require(stated := ReleaseTerms.of(manifest, shadow=terms.shadow))
     least = manifest.serial - SERIAL_LEAD_MAX
     if least > 1000 * time.time() and all(least > each.manifest.serial for each in earlier):
         raise CredentialError(
@@ -55,7 +55,7 @@ def promotion(proven: Proven, signer: Signer) -> dict[str, object]:
         text = f"{name_of(proven.manifest)} is signed for use already, and is not a shadow"
         raise ControlError("release_not_shadow", text)
     _check_not_revoked(proven, "Roll the shadow back, and create the release again")
-    return _signature(proven.text, signer, Terms.of(proven.manifest, shadow=False))
+    return _signature(proven.text, signer, ReleaseTerms.of(proven.manifest, shadow=False))
 
 
 def retry(proven: Proven, signer: Signer, last_number: int = 0) -> dict[str, object]:
@@ -66,7 +66,7 @@ def retry(proven: Proven, signer: Signer, last_number: int = 0) -> dict[str, obj
     _check_not_revoked(proven, "Create the release again")
     # A restored cloud has forgotten numbers that vehicles remember, so counting would repeat them.
     number = max(int(time.time()), last_number + 1)
-    terms = Terms.of(proven.manifest, shadow=False)
+    terms = ReleaseTerms.of(proven.manifest, shadow=False)
     return _signature(proven.text, signer, terms, number) | {"number": number}
 
 
@@ -91,7 +91,9 @@ def _check_not_revoked(proven: Proven, remedy: str) -> None:
         )
 
 
-def _signature(manifest: bytes, signer: Signer, terms: Terms, number: int = 0) -> dict[str, object]:
+def _signature(
+    manifest: bytes, signer: Signer, terms: ReleaseTerms, number: int = 0
+) -> dict[str, object]:
     sys.stderr.write(f"signing {printable(str(terms))}\n")
     signed = sign_release(manifest, *signer, is_shadow=terms.shadow, retry=number)
     return {

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class ReleaseTerms:
     """What a publisher agrees to. Each field is an argument of ``release sign``."""
 
     name: str
@@ -30,7 +30,7 @@ class Terms:
     shadow: bool
 
     @classmethod
-    def of(cls, manifest: Manifest, *, shadow: bool) -> Terms:
+    def of(cls, manifest: Manifest, *, shadow: bool) -> ReleaseTerms:
         """Return the terms that a manifest states."""
         job = manifest.trained_by or manifest.job
         return cls(
@@ -38,7 +38,7 @@ class Terms:
         )
 
     @classmethod
-    def shown(cls, release: ReleaseStory) -> Terms:
+    def shown(cls, release: ReleaseStory) -> ReleaseTerms:
         """Return the terms in the cloud's description of a release, which nothing proves.
 
         Raises:
@@ -70,7 +70,7 @@ class Terms:
         kind = "--shadow" if self.shadow else "--no-shadow"
         return " ".join(("release sign", shlex.quote(self.name), *flags, kind))
 
-    def require(self, offered: Terms) -> None:
+    def require(self, offered: ReleaseTerms) -> None:
         """Raise ``CredentialError`` unless the cloud has offered exactly these terms."""
         for name, wanted in asdict(self).items():
             if (found := getattr(offered, name)) != wanted:

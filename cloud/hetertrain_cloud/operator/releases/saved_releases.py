@@ -17,7 +17,7 @@ from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.operator.releases import proofs, release_signatures
 from hetertrain_cloud.operator.releases.publishers import Keys
 from hetertrain_cloud.operator.releases.release_measuring import check_figures
-from hetertrain_cloud.operator.releases.release_terms import Terms
+from hetertrain_cloud.operator.releases.release_terms import ReleaseTerms
 from hetertrain_cloud.text.labels import label
 from hetertrain_core.base.config import read_text
 from hetertrain_core.base.errors import ControlError, SettingsError
@@ -31,13 +31,13 @@ def sign(a: argparse.Namespace) -> dict[str, object]:
             "--sample downloads the release's files, so it needs the cloud: leave out --from, or "
             f"send your own figures to PUT /api/v1/releases/{a.name}/measurement first"
         )
-    typed = {each.name: getattr(a, each.name) for each in fields(Terms)}
+    typed = {each.name: getattr(a, each.name) for each in fields(ReleaseTerms)}
     if untyped := [f"--{name}" for name, value in typed.items() if value is None]:
         listed = ", ".join(untyped).replace("--shadow", "--shadow or --no-shadow")
         raise SettingsError(f"--from signs only terms that you state: add {listed}")
-    signer, terms = Keys.here().signer(a.publisher), Terms(**typed)
+    signer, terms = Keys.here().signer(a.publisher), ReleaseTerms(**typed)
     release = _saved(show_release(a.name), a.saved, "origin")
-    terms.require(Terms.shown(release))
+    terms.require(ReleaseTerms.shown(release))
     if release.state != Phase.UNSIGNED:
         remedy = ": save it again once it is unsigned" * (release.state == Phase.EXPORTING)
         text = f"{a.name} is {label(release.state)} in {a.saved}{remedy}"

@@ -54,7 +54,7 @@ class Section(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Declaration:
+class OptionDeclaration:
     """What ``option`` says of an option beside its type, default and bounds."""
 
     section: Section
@@ -85,11 +85,13 @@ def option(
     return Field(default, json_schema_extra=dict(extra), **field)
 
 
-def declarations(model: type[BaseModel]) -> dict[str, Declaration]:
+def declarations(model: type[BaseModel]) -> dict[str, OptionDeclaration]:
     """Return the declarations of those fields of a model that are job options, by name."""
     extras: dict[str, Any] = {n: f.json_schema_extra for n, f in model.model_fields.items()}
     return {
-        name: Declaration(Section(each[SECTION_KEY]), Applies(each[APPLIES_KEY]), each[JOBS_KEY])
+        name: OptionDeclaration(
+            Section(each[SECTION_KEY]), Applies(each[APPLIES_KEY]), each[JOBS_KEY]
+        )
         for name, each in extras.items()
         if isinstance(each, dict) and APPLIES_KEY in each
     }

@@ -17,7 +17,7 @@ from hetertrain_core.privacy.learning import (
     USED_SHARE,
     VERSIONS,
     PrivateStep,
-    Schedule,
+    ReportSchedule,
     default_server_rate,
     plan_schedule,
 )
@@ -205,7 +205,7 @@ class PrivacyOptions(BaseModel):
         mu = math.sqrt(1 - self.evaluation_share) * mu_of(self.epsilon, self.delta)
         return epsilon_of(mu, self.delta)
 
-    def schedule(self) -> Schedule:
+    def schedule(self) -> ReportSchedule:
         """Return batch size and number of versions; without ``vehicles``, of the least fleet."""
         is_correlated = self.noise == "correlated"
         usual = FIRST_CORRELATED_VERSIONS if is_correlated and self.has_first_defaults else VERSIONS

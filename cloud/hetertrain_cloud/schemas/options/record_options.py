@@ -24,9 +24,9 @@ from hetertrain_core.protocol.rules.recording import (
     Holds,
     Margin,
     Rate,
+    RecordingStatus,
     RecordPlan,
     SignalName,
-    Status,
     Trips,
 )
 from hetertrain_core.protocol.signals.declaration import SignalInput
@@ -36,16 +36,16 @@ DEFAULT_RATE = 10.0
 YEAR_DAYS = 365
 TOO_OLD, NOT_TOLD, UNDISCLOSED, NOT_HEARD = "too_old", "not_told", "undisclosed", "not_heard"
 TOO_MANY_JOBS = "too_many_jobs"
-"""The codes that the control plane adds to a vehicle's ``Status``."""
+"""The codes that the control plane adds to a vehicle's ``RecordingStatus``."""
 MEANINGS: dict[str, str] = {
-    Status.ENOUGH: "ready to train",
-    Status.COLLECTING: "recording, not enough yet",
-    Status.NOT_ALLOWED: "the owner's record_signals lacks a signal",
-    Status.SIGNALS_MISSING: "the vehicle's source does not deliver every signal",
-    Status.CONDITION_UNMET: "the recording condition has not been met yet",
-    Status.DISK_FULL: "the disk is full or failing",
-    Status.DECLINED: "the vehicle declines the job",
-    Status.STOPPED: "the job has ended, or the owner has erased the recordings",
+    RecordingStatus.ENOUGH: "ready to train",
+    RecordingStatus.COLLECTING: "recording, not enough yet",
+    RecordingStatus.NOT_ALLOWED: "the owner's record_signals lacks a signal",
+    RecordingStatus.SIGNALS_MISSING: "the vehicle's source does not deliver every signal",
+    RecordingStatus.CONDITION_UNMET: "the recording condition has not been met yet",
+    RecordingStatus.DISK_FULL: "the disk is full or failing",
+    RecordingStatus.DECLINED: "the vehicle declines the job",
+    RecordingStatus.STOPPED: "the job has ended, or the owner has erased the recordings",
     TOO_OLD: "the agent cannot record",
     NOT_TOLD: "the vehicle has not confirmed the assignment yet",
     TOO_MANY_JOBS: f"the vehicle records for {RECORDING_JOBS_MAX} other jobs, which is its limit",

@@ -22,7 +22,7 @@ from hetertrain_cloud.control.nodes.live import REPORT_SECONDS_MAX
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.queries import replies
 from hetertrain_cloud.control.queries.last_versions import LastVersions
-from hetertrain_cloud.control.queries.opening import ACTOR, Opener
+from hetertrain_cloud.control.queries.opening import ACTOR, QueryOpener
 from hetertrain_cloud.control.queries.rules import shuffled
 from hetertrain_core.base.errors import FrameError
 from hetertrain_core.base.logging import get_logger
@@ -44,7 +44,7 @@ JOBLESS_MAX, JOBLESS_SECONDS = 100_000, 600.0
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt:
+class LastAsked:
     """When a vehicle was last asked, through whose inbox, and how long it has to reply."""
 
     at: float
@@ -67,11 +67,11 @@ class Asker:
         self._replies: queue.Queue[tuple[str, wire.Reply]] = queue.Queue(REPLIES_MAX)
         self._jobless: dict[str, tuple[str, float]] = {}
         """Vehicles at a gateway's own broker that are in no report: the gateway, and when."""
-        self._waiting: dict[str, dict[str, Attempt | None]] = {}
+        self._waiting: dict[str, dict[str, LastAsked | None]] = {}
         """By a question's instance: the vehicles that have yet to reply, in random order."""
         self._term: int | None = None
         self._stopping = threading.Event()
-        self._opener = Opener(plane.stores, plane.key_holders)
+        self._opener = QueryOpener(plane.stores, plane.key_holders)
         self._last_versions = LastVersions(plane.stores, plane.key_holders)
 
     def hear(self, topic: str, message: Message) -> bool:
@@ -114,7 +114,7 @@ class Asker:
         term = self._plane.leadership.term
         if term != self._term:
             self._term, self._waiting = term, {}
-            self._opener = Opener(self._plane.stores, self._plane.key_holders)
+            self._opener = QueryOpener(self._plane.stores, self._plane.key_holders)
             self._last_versions = LastVersions(self._plane.stores, self._plane.key_holders)
         if term is None:
             return
@@ -162,7 +162,7 @@ class Asker:
                 if question.instance in self._opener.confirmed:
                     self._ask(question, self._waiting[question.instance])
 
-    def _ask(self, question: QueryRow, waiting: dict[str, Attempt | None]) -> None:
+    def _ask(self, question: QueryRow, waiting: dict[str, LastAsked | None]) -> None:
         now, due, num_busy = self._live.clock(), [], 0
         definition, least, most = question.definition, REPEAT_SECONDS, REPEAT_SECONDS_MAX
         if isinstance(definition, Evaluation):
@@ -175,7 +175,7 @@ class Asker:
                 num_busy += now < attempt.at + least
             elif route:
                 patience = least if attempt is None else 4 * attempt.patience_seconds
-                due.append((node, Attempt(now, route, min(patience, most))))
+                due.append((node, LastAsked(now, route, min(patience, most))))
         # An answer beyond ``enough`` may come too late, and its ε would be spent for nothing.
         room = math.ceil(1.1 * question.enough) - question.answered - num_busy
         due.sort(key=lambda each: each[1].patience_seconds)

@@ -28,9 +28,9 @@ from hetertrain import __version__
 from hetertrain_cloud.control.access.pki.shared_authority import bind
 from hetertrain_cloud.control.db.database import LEADER_LOCK, advisory_key, set_timeouts
 from hetertrain_cloud.control.db.engines import limit_silence
-from hetertrain_cloud.control.db.tables import Installation, Job, Replica, number_after
+from hetertrain_cloud.control.db.tables import ControlReplica, Job, SharedInstallation, number_after
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.replicas.leadership import Leadership, Member, NotLeaderError
+from hetertrain_cloud.control.replicas.leadership import Leadership, NotLeaderError, RunningReplica
 from hetertrain_core.base.logging import get_logger
 
 ROUND_SECONDS = 0.5
@@ -55,7 +55,7 @@ class Election(Leadership):
         self._lock: Connection | None = None
         self._lease: tuple[int, float] | None = None
         """Our term, and until when (monotonic seconds) no other replica can have the lock."""
-        self._members: tuple[Member, ...] = ()
+        self._members: tuple[RunningReplica, ...] = ()
         self._led_at = plane.now()
         self._progress_at, self._upkeep = time.monotonic(), threading.current_thread()
         self._others_hear_broker = False
@@ -72,7 +72,7 @@ class Election(Leadership):
         seconds = (self._plane.now() - self._led_at).total_seconds()
         return self._led_at if seconds > VACANT_LEASES * self._lease_seconds else None
 
-    def members(self) -> tuple[Member, ...]:
+    def members(self) -> tuple[RunningReplica, ...]:
         """See ``Leadership``."""
         return self._members
 
@@ -88,7 +88,7 @@ class Election(Leadership):
 
         def compare(transaction: Transaction) -> None:
             self.check()
-            current = select(Installation.term).with_for_update(read=True)
+            current = select(SharedInstallation.term).with_for_update(read=True)
             if transaction.scalar(current) != term:
                 raise NotLeaderError(f"term {term} of the control plane {self.name} has ended")
 
@@ -117,7 +117,7 @@ class Election(Leadership):
             self._round()
         self._resign("it is stopping")
         with suppress(SQLAlchemyError), self._database.begin() as transaction:
-            transaction.execute(delete(Replica).where(Replica.name == self.name))
+            transaction.execute(delete(ControlReplica).where(ControlReplica.name == self.name))
         self._database.close()
 
     def _round(self) -> None:
@@ -166,8 +166,8 @@ class Election(Leadership):
         with self._database.begin() as transaction:
             self._set_timeouts(transaction.connection())
             # It waits for the former leader's writes that are under way.
-            next_term = update(Installation).values(term=Installation.term + 1)
-            term = transaction.scalars(next_term.returning(Installation.term)).one()
+            next_term = update(SharedInstallation).values(term=SharedInstallation.term + 1)
+            term = transaction.scalars(next_term.returning(SharedInstallation.term)).one()
             number = func.greatest(Job.order_number + 1, number_after(0, self._plane.now()))
             transaction.execute(update(Job).values(order_number=number))
         self._lease = term, until
@@ -196,22 +196,26 @@ class Election(Leadership):
             "hears_broker": not plane.live.broker_error,
             "access_error": plane.access_error,
         }
-        new = insert(Replica).values(
+        new = insert(ControlReplica).values(
             name=self.name, version=__version__, started_at=self.started_at, **state
         )
-        transaction.execute(new.on_conflict_do_update(index_elements=[Replica.name], set_=state))
+        transaction.execute(
+            new.on_conflict_do_update(index_elements=[ControlReplica.name], set_=state)
+        )
 
     def _look(self, transaction: Transaction) -> None:
         """Learn who else runs, and who leads."""
-        plane, is_alive = self._plane, Replica.expires_at > func.now()
-        term = transaction.scalar(select(Installation.term))
+        plane, is_alive = self._plane, ControlReplica.expires_at > func.now()
+        term = transaction.scalar(select(SharedInstallation.term))
         if self._lease is not None and self._lease[0] != term:
             # After a failover, our lock may be on a former primary that still answers.
             self._resign("the database has another term")
-        rows = transaction.scalars(select(Replica).where(is_alive).order_by(Replica.name)).all()
+        rows = transaction.scalars(
+            select(ControlReplica).where(is_alive).order_by(ControlReplica.name)
+        ).all()
         has_left = bool({each.name for each in self._members} - {row.name for row in rows})
         self._members = tuple(
-            Member(
+            RunningReplica(
                 name=r.name, version=r.version, started_at=r.started_at, is_leader=r.term == term
             )
             for r in rows
@@ -228,5 +232,7 @@ class Election(Leadership):
             return
         if has_left:  # It may have saved a change, and died before it could tell us.
             plane.access_changed.set()
-        gone = select(Replica.name).where(~is_alive).with_for_update(skip_locked=True)
-        transaction.connection().execute(delete(Replica).where(Replica.name.in_(gone)))
+        gone = select(ControlReplica.name).where(~is_alive).with_for_update(skip_locked=True)
+        transaction.connection().execute(
+            delete(ControlReplica).where(ControlReplica.name.in_(gone))
+        )

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 
 from hetertrain_cloud.control.db.tables import LeaderRequest, Node
 from hetertrain_cloud.control.nodes.events import Event
-from hetertrain_cloud.control.nodes.release_news import Heard
+from hetertrain_cloud.control.nodes.release_news import HeardState
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.replicas import leader_requests as requests
 from hetertrain_cloud.control.replicas.leadership import NotLeaderError
@@ -36,7 +36,7 @@ class Follower:
         self._is_changed = False
         self._last_term = 0
         self._deposed_at: float | None = None
-        self._news: dict[str, list[Heard]] = {}
+        self._news: dict[str, list[HeardState]] = {}
         self._news_at = time.monotonic()
 
     def begin_term(self, term: int) -> None:

@@ -21,8 +21,8 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.db.database import BATCH
 from hetertrain_cloud.control.db.tables import Job, Node, Shard
-from hetertrain_cloud.control.jobs.split import Contest, Group, Options
-from hetertrain_cloud.control.nodes.live import Seen
+from hetertrain_cloud.control.jobs.split import Group, JobContest, Options
+from hetertrain_cloud.control.nodes.live import LastHeartbeat
 from hetertrain_cloud.control.nodes.share import STORED, Share, is_awake
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_core.learning.recipe import RECIPE
@@ -38,7 +38,7 @@ REREAD = timedelta(hours=1)
 
 
 @dataclass(slots=True)
-class Vehicle:
+class ActiveVehicle:
     """An active vehicle whose agent is not outdated."""
 
     labels: str
@@ -57,7 +57,7 @@ class Splitter:
 
     def __init__(self, plane: ControlPlane) -> None:
         self._plane, self._live = plane, plane.live
-        self.vehicles: dict[str, Vehicle] = {}
+        self.vehicles: dict[str, ActiveVehicle] = {}
         self._groups: defaultdict[Group, set[str]] = defaultdict(set)
         self._touched: set[str] = set()
         """The vehicles that were read or have changed since the last ``settle``."""
@@ -97,11 +97,11 @@ class Splitter:
             for name, labels, text, seen_at, awake in transaction.connection().execute(each):
                 stored = Share.read(text)
                 share = self._known(stored, self._excluding.get(name, frozenset()))
-                self.vehicles[name] = Vehicle(labels, share, stored, seen_at, awake)
+                self.vehicles[name] = ActiveVehicle(labels, share, stored, seen_at, awake)
                 self._regroup(name)
 
     def _take_jobs(self, jobs: Sequence[Job]) -> None:
-        contest, names = Contest(jobs), frozenset(job.name for job in jobs)
+        contest, names = JobContest(jobs), frozenset(job.name for job in jobs)
         self._contest, self._names = contest, names
         self._excluded = {job.name: frozenset(job.excluded or ()) for job in jobs}
         self._excluding: dict[str, frozenset[str]] = {}
@@ -145,7 +145,7 @@ class Splitter:
         self._store(touched)
         return touched
 
-    def _hear(self, name: str, seen: Seen) -> None:
+    def _hear(self, name: str, seen: LastHeartbeat) -> None:
         vehicle, state = self.vehicles[name], seen.state
         share = vehicle.share
         declined = share.declined - self._lifted(share, seen)
@@ -161,7 +161,7 @@ class Splitter:
             vehicle.share = vehicle.share.moved_to(state.job)
         self._regroup(name)
 
-    def _lifted(self, share: Share, seen: Seen) -> Set[str]:
+    def _lifted(self, share: Share, seen: LastHeartbeat) -> Set[str]:
         """Name the jobs that a vehicle no longer declines, unless its heartbeat says so again.
 
         An agent forgets its failures at each start, and tries those jobs again. So a job that it
@@ -186,7 +186,7 @@ class Splitter:
         self._astray[name] = assigned, since, now
         return now - since >= PATIENCE
 
-    def _is_roadside(self, seen: Seen) -> bool:
+    def _is_roadside(self, seen: LastHeartbeat) -> bool:
         """Tell whether a vehicle is in the cell of a gateway that serves only its present job."""
         state = seen.state
         in_centre = (state.cell == gateway_name(cell, state.job) for cell in self._cells)

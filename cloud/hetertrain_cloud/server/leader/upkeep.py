@@ -19,7 +19,7 @@ from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.replicas.leadership import NotLeaderError
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.upkeep import history
-from hetertrain_cloud.control.upkeep.ledger import Ledger
+from hetertrain_cloud.control.upkeep.ledger import ParticipationLedger
 from hetertrain_cloud.control.upkeep.own_certificates import OwnCertificates
 from hetertrain_cloud.control.upkeep.release_files import export_next, withdraw_attempts
 from hetertrain_cloud.control.upkeep.retention import Retention
@@ -74,7 +74,7 @@ class Reconciler:
         self._rollouts = Rollouts(plane)
         self.orders = Orders(plane, connection, signer, self._rollouts)
         self._yielding = Yielding(plane)
-        self._ledger, self._inventories = Ledger(plane), Inventories(plane)
+        self._ledger, self._inventories = ParticipationLedger(plane), Inventories(plane)
         self._num_losses = 0
         self.has_reconciled = False
 
@@ -129,7 +129,10 @@ class Reconciler:
             self.orders = Orders(self._plane, self._connection, self._signer, self._rollouts)
             self._due_at = self._events_due_at = self._renewal_due_at = 0.0
             self._yielding = Yielding(self._plane)
-            self._ledger, self._inventories = Ledger(self._plane), Inventories(self._plane)
+            self._ledger, self._inventories = (
+                ParticipationLedger(self._plane),
+                Inventories(self._plane),
+            )
             self._follower.begin_term(term)
 
     def _lead(self, *, is_changed: bool) -> None:

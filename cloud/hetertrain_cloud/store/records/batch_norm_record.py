@@ -5,24 +5,26 @@ from __future__ import annotations
 import json
 from dataclasses import asdict
 
-from hetertrain_cloud.decisions.batch_norm_watch import Fit, Status
+from hetertrain_cloud.decisions.batch_norm_watch import BatchNormStatus, StatisticsFit
 
 STATUS_NOTE = "batch_norm"
-"""It holds a ``Status`` as JSON, and is missing or empty if the rule does not concern the job."""
+"""It holds a ``BatchNormStatus`` as JSON, and is missing or empty if the rule does not concern the
+job."""
 FIT_NOTE = "batch_norm_fit"
-"""It holds a ``Fit`` as JSON, and is missing or empty unless fixed statistics were checked."""
+"""It holds a ``StatisticsFit`` as JSON, and is missing or empty unless fixed statistics were
+checked."""
 
 
-def write_note(content: Status | Fit | None) -> str:
+def write_note(content: BatchNormStatus | StatisticsFit | None) -> str:
     """Return the text of ``STATUS_NOTE`` or ``FIT_NOTE``."""
     return "" if content is None else json.dumps(asdict(content))
 
 
-def read_status(text: str | None) -> Status | None:
+def read_status(text: str | None) -> BatchNormStatus | None:
     """Read the text of ``STATUS_NOTE``."""
-    return Status(**json.loads(text)) if text else None
+    return BatchNormStatus(**json.loads(text)) if text else None
 
 
-def read_fit(text: str | None) -> Fit | None:
+def read_fit(text: str | None) -> StatisticsFit | None:
     """Read the text of ``FIT_NOTE``."""
-    return Fit(**json.loads(text)) if text else None
+    return StatisticsFit(**json.loads(text)) if text else None

@@ -17,7 +17,7 @@ CODES_NOTE = "codes"
 
 
 @dataclass(frozen=True, slots=True)
-class Code:
+class JobCode:
     """What a job trains with."""
 
     number: int = 0
@@ -33,13 +33,13 @@ class CodeRecord:
     """A code, and the first version that has it."""
 
     first_version: int
-    code: Code
+    code: JobCode
 
 
 def code_records(history: JobHistory) -> list[CodeRecord]:
     """Return the changes of a job's code, oldest first."""
     noted = json.loads(history.notes([CODES_NOTE]).get(CODES_NOTE, "[]"))
-    return [CodeRecord(each["first_version"], Code(**each["code"])) for each in noted]
+    return [CodeRecord(each["first_version"], JobCode(**each["code"])) for each in noted]
 
 
 def note_codes(store: Store, records: Sequence[CodeRecord]) -> None:
@@ -73,4 +73,4 @@ def is_untrained(history: JobHistory, version: int) -> bool:
 def code_among(records: Sequence[CodeRecord], version: int | None) -> CodeRecord:
     """As ``code_at``, with the result of ``code_records``."""
     found = [e for e in records if version is None or e.first_version <= version]
-    return found[-1] if found else CodeRecord(0, Code())
+    return found[-1] if found else CodeRecord(0, JobCode())

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from pydantic import TypeAdapter
 
-from hetertrain_cloud.decisions.divergence import Score
+from hetertrain_cloud.decisions.divergence import FleetScore
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_core.evaluation.comparison import Gain
 
@@ -28,9 +28,9 @@ class Compared:
     """The number of the request that its nodes' results answer; 0: the cloud evaluated it."""
     figure: float | None
     """Its headline metric on the comparison's data; None: it has no finite value."""
-    score: Score | None
+    score: FleetScore | None
     """The same in the form by which drift is judged."""
-    first: Score | None
+    first: FleetScore | None
     """That score when the model was first evaluated."""
     has_drifted: bool
     """The model is clearly worse than it first was, so the data has changed."""
@@ -39,7 +39,7 @@ class Compared:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Comparison:
+class ModelComparison:
     """The newest candidate, the best version and the released ones, on the same held-out data."""
 
     at: float
@@ -54,19 +54,19 @@ class Comparison:
         return next((each for each in self.models if each.version == version), None)
 
 
-_COMPARISON = TypeAdapter(Comparison)
+_COMPARISON = TypeAdapter(ModelComparison)
 
 
-def write_comparison(comparison: Comparison) -> str:
+def write_comparison(comparison: ModelComparison) -> str:
     """Return the text of the note ``COMPARISON_NOTE``."""
     return _COMPARISON.dump_json(comparison).decode()
 
 
-def parse_comparison(text: str | None) -> Comparison | None:
+def parse_comparison(text: str | None) -> ModelComparison | None:
     """Return the comparison in that note; None: the note is missing or was cleared."""
     return _COMPARISON.validate_json(text) if text else None
 
 
-def read_comparison(history: JobHistory) -> Comparison | None:
+def read_comparison(history: JobHistory) -> ModelComparison | None:
     """Return a job's newest complete comparison; None: it has none."""
     return parse_comparison(history.notes([COMPARISON_NOTE]).get(COMPARISON_NOTE))

@@ -13,7 +13,7 @@ ENTRIES_KEPT = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Record:
+class EvaluationRecord:
     """What was found of one version, on the cloud's held-out data or on the nodes'."""
 
     version: int
@@ -32,4 +32,4 @@ class Record:
     left_out: tuple[str, ...] = ()
     """Nodes whose results are stored, and no part of the summary."""
     rival: float | None = None
-    """The best version's headline ``Score`` on the same data; None: it is not known."""
+    """The best version's headline ``FleetScore`` on the same data; None: it is not known."""

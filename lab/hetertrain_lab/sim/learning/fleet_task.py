@@ -193,7 +193,7 @@ class FleetTask:
         return vehicle.examples
 
 
-class Selection:
+class BestModelChoice:
     """Picks the best of successive models, as a job does."""
 
     def __init__(

@@ -36,7 +36,7 @@ TOLERANCE = 1e-5
 
 
 @dataclass(frozen=True, slots=True)
-class Pool:
+class PooledData:
     """What one model can train on in place of all vehicles."""
 
     batches: Iterator[Batch] | None
@@ -45,33 +45,35 @@ class Pool:
     """Why each batch still comes from one vehicle; empty if the batches mix vehicles."""
 
 
-def pool_data(fleet: FleetTask, vehicles: Sequence[Trainer], seed: int) -> Pool:
+def pool_data(fleet: FleetTask, vehicles: Sequence[Trainer], seed: int) -> PooledData:
     """Mix the examples of ``vehicles``, each in proportion to its count, as far as the task allows.
 
     The stream reads the vehicles' own batches, so they must not train meanwhile.
     """
     if any(matches(name, fleet.task.local) for name in read_tensors(vehicles[0].model)):
-        return Pool(None, "the task has local tensors, which belong to one vehicle")
+        return PooledData(None, "the task has local tensors, which belong to one vehicle")
     try:
         return _pool(fleet, vehicles, seed)
     except Exception as error:  # the user's code may raise anything
-        return Pool(None, f"the task fails on a batch of several vehicles ({describe(error)})")
+        return PooledData(
+            None, f"the task fails on a batch of several vehicles ({describe(error)})"
+        )
 
 
-def _pool(fleet: FleetTask, vehicles: Sequence[Trainer], seed: int) -> Pool:
+def _pool(fleet: FleetTask, vehicles: Sequence[Trainer], seed: int) -> PooledData:
     samples = [next(each._batches) for each in vehicles]
     judge = _Judge(fleet.trainer(vehicles[0].node), samples[0])
     for vehicle, batch in zip(vehicles, samples, strict=True):
         if not judge.agrees(batch, batch, vehicle):
-            return Pool(None, "the task's loss depends on more than its batch and the model")
+            return PooledData(None, "the task's loss depends on more than its batch and the model")
     whole = _in_proportion(vehicles, [fleet.examples(each) for each in vehicles])
     generator = torch.Generator().manual_seed(seed)
     if (mixed := _from_loaders(vehicles, judge, generator)) is None:
         if obstacle := _obstacle_to_rows(samples, judge, generator):
-            return Pool(whole, obstacle)
+            return PooledData(whole, obstacle)
         mixed = _shuffled(whole, max(BUFFER_BATCHES, len(vehicles)), generator)
     judge.loss(first := next(mixed))
-    return Pool(chain([first], mixed))
+    return PooledData(chain([first], mixed))
 
 
 def feed(trainer: Trainer, batches: Iterator[Batch]) -> None:

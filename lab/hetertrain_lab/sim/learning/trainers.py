@@ -31,7 +31,7 @@ from hetertrain_lab.sim.learning.step_log import StepLog
 from hetertrain_lab.sim.network import Clock
 from hetertrain_lab.sim.scenario import Learning, is_attacker
 from hetertrain_vehicle.trainer.commands import carry_out_command
-from hetertrain_vehicle.trainer.optimizer.schedules import Progress
+from hetertrain_vehicle.trainer.optimizer.schedules import TrainingProgress
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 SYNTHETIC_EXAMPLES = 100
@@ -254,12 +254,12 @@ class Lesson:
         if index in self._trainers:
             self._parked[index] = ParkedTrainer(self._trainers.pop(index))
 
-    def progress(self) -> list[Progress]:
+    def progress(self) -> list[TrainingProgress]:
         """Return the training progress of each vehicle that has had a trainer."""
         parked = [each.progress for each in self._parked.values()]
         return [each.progress for each in self._trainers.values()] + parked
 
-    def progress_of(self, node: str) -> Progress | None:
+    def progress_of(self, node: str) -> TrainingProgress | None:
         """Return the training progress of a vehicle, or None if it has had no trainer."""
         found: list[Trainer | ParkedTrainer] = [*self._trainers.values(), *self._parked.values()]
         return next((each.progress for each in found if each.node.id == node), None)

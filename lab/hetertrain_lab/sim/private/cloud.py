@@ -9,7 +9,7 @@ from hetertrain_cloud.key_holder.key_holders import NamedKeyHolder
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_core.base.errors import PrivacyError
 from hetertrain_core.protocol import topics
-from hetertrain_core.storage.writer import Done, Job
+from hetertrain_core.storage.writer import DiskJob, Done
 from hetertrain_lab.sim.private.world import PrivateWorld
 from hetertrain_lab.sim.processes import CLOUD_SHAPE, between
 from hetertrain_lab.sim.processes.cloud import Cloud, assemble
@@ -25,7 +25,7 @@ class KeyHolderCalls:
     def __init__(self, cloud: PrivateCloud) -> None:
         self._cloud, self._life = cloud, cloud.life
 
-    def run(self, job: Job) -> None:
+    def run(self, job: DiskJob) -> None:
         """Take a call."""
         cloud, fleet = self._cloud, self._cloud.fleet
         clock, way = fleet.clock, between(fleet.rng, fleet.scenario.key_holder.answer_seconds) / 2

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from math import isfinite
 
-from hetertrain_cloud.forecast.schedule import Trip
+from hetertrain_cloud.forecast.schedule import IgnitionSpan
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_lab.sim.fleet import Fleet, PrivacyResult, Tally
+from hetertrain_lab.sim.fleet import CloudTally, Fleet, PrivacyResult
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.private.cloud import PrivateCloud
 from hetertrain_lab.sim.private.vehicle import PrivateVehicle, ScheduledPrivateVehicle
@@ -26,7 +26,9 @@ class SimulatedPrivateFleet(Fleet[PrivateCloud, PrivateVehicle], PrivateWorld):
     def _make_cloud(self) -> PrivateCloud:
         return PrivateCloud(self)
 
-    def _make_vehicle(self, plan: NodePlan, index: int, trips: list[Trip] | None) -> PrivateVehicle:
+    def _make_vehicle(
+        self, plan: NodePlan, index: int, trips: list[IgnitionSpan] | None
+    ) -> PrivateVehicle:
         if trips is None:
             return PrivateVehicle(self, plan, index)
         return ScheduledPrivateVehicle(self, plan, index, trips)
@@ -35,7 +37,7 @@ class SimulatedPrivateFleet(Fleet[PrivateCloud, PrivateVehicle], PrivateWorld):
         self.key_holder.begin_troubles()
         super()._start_services()
 
-    def _tally(self) -> Tally:
+    def _tally(self) -> CloudTally:
         driver, privacy = self.cloud.driver, self.options.privacy
         assert privacy is not None, "the job is private"
         rows = JobHistory(self.cloud.directory).after(0)
@@ -50,7 +52,7 @@ class SimulatedPrivateFleet(Fleet[PrivateCloud, PrivateVehicle], PrivateWorld):
             batches_planned=privacy.schedule().versions,
             outcome=self.cloud.outcome,
         )
-        return Tally(driver.newest[1], lags, driver.cell.refused, result)
+        return CloudTally(driver.newest[1], lags, driver.cell.refused, result)
 
     def _check_settled(self, calm_at: float) -> None:
         cloud = self.cloud

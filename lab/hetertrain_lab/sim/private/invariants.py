@@ -19,12 +19,12 @@ from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.records.privacy_record import privacy_of
 from hetertrain_core.privacy.accounting import compose, epsilon_of
 from hetertrain_core.privacy.masking import quantise
-from hetertrain_core.privacy.plan import Plan
+from hetertrain_core.privacy.plan import PrivacyPlan
 from hetertrain_core.privacy.records import sha256
 from hetertrain_core.privacy.reports import WORD, Answer, Envelope, Report
 from hetertrain_core.protocol.exchanges.reports import LogLines
 from hetertrain_core.protocol.frames import unpack
-from hetertrain_core.protocol.messages import Begin, Chunk, Missing, Outcome, Verdict
+from hetertrain_core.protocol.messages import Begin, Chunk, Missing, UpdateOutcome, Verdict
 from hetertrain_core.protocol.private import Key, MaskedReport, PrivateState
 from hetertrain_core.protocol.transfer import Receiver
 from hetertrain_lab.sim.invariants import ViolationError
@@ -55,10 +55,10 @@ class Charge:
 
 
 @dataclass(slots=True)
-class Spending:
+class OpenedUnderPlan:
     """What the key holder has opened under one plan."""
 
-    plan: Plan
+    plan: PrivacyPlan
     batches: dict[int, tuple[bytes, list[Key]]] = field(default_factory=dict)
     """By number: the answer, and the batch's reports in sorted order."""
     batch_of: dict[Key, int] = field(default_factory=dict)
@@ -76,7 +76,7 @@ class ReportLedger:
     """What the job promises each vehicle; None: it has no noise."""
     charges: dict[str, Charge] = field(default_factory=dict)
     """By the digest of the report's bytes."""
-    plans: dict[str, Spending] = field(default_factory=dict)
+    plans: dict[str, OpenedUnderPlan] = field(default_factory=dict)
     _costs: dict[str, dict[str, tuple[int, float]]] = field(default_factory=dict)
     """By vehicle and plan: its reports, and their μ."""
     _transfers: dict[str, Receiver] = field(default_factory=dict)
@@ -84,7 +84,7 @@ class ReportLedger:
     """By vehicle and transfer."""
 
     def charged(
-        self, plan: Plan, report: Report, values: ArrayLike, rules: PrivacyRules, now: float
+        self, plan: PrivacyPlan, report: Report, values: ArrayLike, rules: PrivacyRules, now: float
     ) -> None:
         """Check a report that a budget has made of ``values`` against its plan and its owner."""
         node, number, terms = report.envelope.node, report.envelope.number, plan.terms
@@ -140,12 +140,12 @@ class ReportLedger:
         """Note a verdict that reaches its vehicle."""
         if (charge := self._sent.get((verdict.node, verdict.seq))) is not None:
             charge.is_answered = True
-            if verdict.outcome in (Outcome.MERGED, Outcome.DUPLICATE):
+            if verdict.outcome in (UpdateOutcome.MERGED, UpdateOutcome.DUPLICATE):
                 charge.acknowledged_at = min(charge.acknowledged_at, now)
 
-    def opened(self, plan: Plan, envelopes: Sequence[Envelope], answer: Answer) -> None:
+    def opened(self, plan: PrivacyPlan, envelopes: Sequence[Envelope], answer: Answer) -> None:
         """Check an answer of the key holder, whether or not it reaches the cloud."""
-        spending, terms = self.plans.setdefault(plan.digest, Spending(plan)), plan.terms
+        spending, terms = self.plans.setdefault(plan.digest, OpenedUnderPlan(plan)), plan.terms
         number, keys = answer.number, sorted((each.node, each.number) for each in envelopes)
         if number in spending.batches:
             if spending.batches[number] != (answer.encoded, keys):
@@ -188,9 +188,9 @@ class ReportLedger:
         if any(later < earlier for earlier, later in pairwise(shown)):
             raise ViolationError(f"the versions' ε falls: {shown}")
 
-    def check_kept(self, plan: Plan, waiting: Collection[Key], before: float) -> None:
+    def check_kept(self, plan: PrivacyPlan, waiting: Collection[Key], before: float) -> None:
         """Check that each report acknowledged before a time is opened, or ``waiting``."""
-        opened = self.plans.get(plan.digest, Spending(plan)).batch_of
+        opened = self.plans.get(plan.digest, OpenedUnderPlan(plan)).batch_of
         for each in self.charges.values():
             is_owed = each.plan == plan.digest and each.acknowledged_at < before
             if is_owed and not (each.is_forgiven or each.key in opened or each.key in waiting):

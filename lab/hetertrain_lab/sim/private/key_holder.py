@@ -7,12 +7,12 @@ from typing import cast
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from hetertrain_cloud.key_holder.holder import KeyHolder, Limits
+from hetertrain_cloud.key_holder.holder import KeyHolder, PlanLimits
 from hetertrain_cloud.key_holder.interface import KeyHolderPort
 from hetertrain_cloud.key_holder.noise import simulated_noise
 from hetertrain_core.base.errors import KeyHolderError
-from hetertrain_core.privacy.plan import Plan, Terms
-from hetertrain_core.privacy.reports import Answer, Envelope, Refusal
+from hetertrain_core.privacy.plan import PrivacyPlan, Terms
+from hetertrain_core.privacy.reports import Answer, Envelope, RefusedEnvelope
 from hetertrain_core.storage.ledger import MemoryLedger
 from hetertrain_lab.sim.private.invariants import ReportLedger
 from hetertrain_lab.sim.processes import between, up_seconds
@@ -50,7 +50,7 @@ class SimulatedKeyHolder:
 
     def start(self) -> None:
         """Start from the ledger."""
-        holder = KeyHolder(self._disk, Limits(batch_min=2), noise=self._noise)
+        holder = KeyHolder(self._disk, PlanLimits(batch_min=2), noise=self._noise)
         holder.signing_key = cast("ec.EllipticCurvePrivateKey", _FixedLengthKey(holder.signing_key))
         self.holder, self.fingerprint, self.is_down = holder, holder.fingerprint, False
 
@@ -77,17 +77,17 @@ class SimulatedKeyHolder:
             raise KeyHolderError("key_holder_unreachable", "connection refused")
         return self.holder
 
-    def make_plan(self, terms: Terms) -> Plan:
+    def make_plan(self, terms: Terms) -> PrivacyPlan:
         """As ``KeyHolderPort.make_plan``."""
         return self._reach().make_plan(terms)
 
     def open(
         self,
-        plan: Plan,
+        plan: PrivacyPlan,
         envelopes: Sequence[Envelope],
         *,
         seen: int = 0,
-        left_out: Sequence[Refusal] = (),
+        left_out: Sequence[RefusedEnvelope] = (),
     ) -> Answer:
         """As ``KeyHolderPort.open``; the connection may break after the batch is spent."""
         answer = self._reach().open(plan, envelopes, seen=seen, left_out=left_out)
@@ -96,6 +96,6 @@ class SimulatedKeyHolder:
             raise KeyHolderError("key_holder_unreachable", "connection reset")
         return answer
 
-    def end(self, plan: Plan) -> None:
+    def end(self, plan: PrivacyPlan) -> None:
         """As ``KeyHolderPort.end``."""
         self._reach().end(plan)

@@ -10,7 +10,7 @@ from numpy.typing import ArrayLike
 
 from hetertrain_core.base.errors import TrainError
 from hetertrain_core.learning.layout import Vector
-from hetertrain_core.privacy.plan import Plan, Scope
+from hetertrain_core.privacy.plan import PrivacyPlan, Scope
 from hetertrain_core.privacy.reports import Report
 from hetertrain_core.protocol.messages import TrainCommand, Trained
 from hetertrain_core.protocol.private import PrivateCommand, restate
@@ -20,7 +20,7 @@ from hetertrain_lab.sim.ignition import Ignition
 from hetertrain_lab.sim.learning.trainers import Learner, SimulatedTrainer
 from hetertrain_lab.sim.private.world import PrivateWorld
 from hetertrain_lab.sim.processes import Vehicle, new_uplink
-from hetertrain_lab.sim.scenario import NodePlan, Vehicles
+from hetertrain_lab.sim.scenario import NodePlan, VehicleGroup
 from hetertrain_vehicle.agent import LOG_BYTES, PAGE_BYTES
 from hetertrain_vehicle.private.driver import PrivateDriver
 from hetertrain_vehicle.private.uplink import PrivateUplink
@@ -88,7 +88,7 @@ class WatchedBudget(PrivacyBudget):
         super().__init__(MemoryLedger(), node, rules, lambda: fleet.wall_milliseconds() / 1000)
         self._fleet = fleet
 
-    def report(self, plan: Plan, scope: Scope, values: ArrayLike) -> Report:
+    def report(self, plan: PrivacyPlan, scope: Scope, values: ArrayLike) -> Report:
         """Charge a report, and check it."""
         report, fleet = super().report(plan, scope, values), self._fleet
         if fleet.is_checked:
@@ -105,7 +105,7 @@ class PrivateVehicle(Vehicle):
     def __init__(self, fleet: PrivateWorld, plan: NodePlan, index: int) -> None:
         super().__init__(fleet, plan, index)
         group = plan.troubles
-        assert isinstance(group, Vehicles), "a vehicle's plan has its group"
+        assert isinstance(group, VehicleGroup), "a vehicle's plan has its group"
         self.is_pinned = self.hides_timing = group.pinned
         fingerprint = fleet.key_holder.fingerprint if group.pinned else None
         self._rules = PrivacyRules(fingerprint=fingerprint, max_epsilon=group.max_epsilon)

@@ -11,7 +11,7 @@ from hetertrain_lab.sim.processes.base import (
 )
 from hetertrain_lab.sim.processes.cloud import CloudProcess
 from hetertrain_lab.sim.processes.gateway import GatewayProcess
-from hetertrain_lab.sim.processes.vehicle import Usage, Vehicle, VehicleProcess
+from hetertrain_lab.sim.processes.vehicle import Vehicle, VehicleProcess, VehicleUsage
 
 __all__ = [
     "CLOUD_SHAPE",
@@ -19,9 +19,9 @@ __all__ = [
     "CloudProcess",
     "GatewayProcess",
     "Process",
-    "Usage",
     "Vehicle",
     "VehicleProcess",
+    "VehicleUsage",
     "between",
     "mark_power_cut",
     "new_uplink",

@@ -246,7 +246,7 @@ def parse_drops(text: str) -> tuple[str, ...]:
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class FailedScenario:
     """A scenario that breaks a promise, made as small as it goes."""
 
     seed: int
@@ -260,7 +260,7 @@ class Failure:
         return f"hetertrain simulate --fuzz 1 --seed {self.seed}{drops}"
 
 
-def fuzz_one(seed: int, drops: tuple[str, ...] = ()) -> Failure | None:
+def fuzz_one(seed: int, drops: tuple[str, ...] = ()) -> FailedScenario | None:
     """Run one random scenario, and the depots and hostile values that some seeds have."""
     try:
         failure, (number, rest) = _run_scenario(seed, drops), divmod(seed + 1, HOSTILE_EVERY)
@@ -268,19 +268,19 @@ def fuzz_one(seed: int, drops: tuple[str, ...] = ()) -> Failure | None:
             failure = _run_depots(seed, drops)
         return failure if failure or rest else _send_hostile_values(seed, number)
     except Exception as error:
-        error.add_note(f"replay: {Failure(seed, drops, '').replay}")
+        error.add_note(f"replay: {FailedScenario(seed, drops, '').replay}")
         raise
 
 
-def _run_scenario(seed: int, drops: tuple[str, ...]) -> Failure | None:
+def _run_scenario(seed: int, drops: tuple[str, ...]) -> FailedScenario | None:
     try:
         simulate(random_scenario(seed, drops), seed)
     except ViolationError as violation:
-        return Failure(seed, drops, str(violation))
+        return FailedScenario(seed, drops, str(violation))
     return None
 
 
-def _run_depots(seed: int, drops: tuple[str, ...]) -> Failure | None:
+def _run_depots(seed: int, drops: tuple[str, ...]) -> FailedScenario | None:
     from hetertrain_lab.sim.stories.depots.fleet import (
         simulate_depots,  # It loads the code of releases.
     )
@@ -289,11 +289,11 @@ def _run_depots(seed: int, drops: tuple[str, ...]) -> Failure | None:
         if "gateways" not in drops:
             simulate_depots(depot_scenario(seed, drops), seed)
     except ViolationError as violation:
-        return Failure(seed, drops, f"{DEPOTS}{violation}")
+        return FailedScenario(seed, drops, f"{DEPOTS}{violation}")
     return None
 
 
-def _send_hostile_values(seed: int, number: int) -> Failure | None:
+def _send_hostile_values(seed: int, number: int) -> FailedScenario | None:
     from hetertrain_lab.sim.stories.hostile.story import (  # It loads all three nodes.
         ROLES,
         play_story,
@@ -302,11 +302,11 @@ def _send_hostile_values(seed: int, number: int) -> Failure | None:
     try:
         play_story(ROLES[number % len(ROLES)], seed, HOSTILE_SHARE)
     except ViolationError as violation:
-        return Failure(seed, (), f"{HOSTILE}{violation}")
+        return FailedScenario(seed, (), f"{HOSTILE}{violation}")
     return None
 
 
-def minimise(failure: Failure) -> Failure:
+def minimise(failure: FailedScenario) -> FailedScenario:
     """Take away what the failure does not need."""
     if failure.message.startswith(HOSTILE):
         return failure  # It names its one value, and needs nothing of the scenario.

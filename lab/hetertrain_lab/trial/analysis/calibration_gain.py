@@ -20,7 +20,7 @@ from hetertrain._task.device import forked_rng
 from hetertrain_core.base.errors import HetertrainError
 from hetertrain_core.base.text import many
 from hetertrain_core.protocol.model import Checkpoint
-from hetertrain_lab.reports.overview import Part
+from hetertrain_lab.reports.overview import ReportPart
 from hetertrain_lab.reports.report import format_number
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
 from hetertrain_lab.trial.analysis.held_out_pairs import Floats, HeldOutPairs
@@ -38,7 +38,7 @@ METHOD = (
 
 
 @dataclass(frozen=True, slots=True)
-class Gain:
+class CalibrationGain:
     """One vehicle's mean errors."""
 
     pairs: int
@@ -58,17 +58,19 @@ class Gains:
     """The ``metric`` without and with calibration, by the vehicle's name."""
 
     metric: str
-    by_vehicle: Mapping[str, Gain]
+    by_vehicle: Mapping[str, CalibrationGain]
 
     @property
-    def total(self) -> Gain:
+    def total(self) -> CalibrationGain:
         """The mean errors over all vehicles' pairs."""
         pairs, *errors = np.array(
             [(*asdict(each).values(),) for each in self.by_vehicle.values()]
         ).T
-        return Gain(int(pairs.sum()), *np.average(errors, axis=1, weights=pairs).tolist())
+        return CalibrationGain(
+            int(pairs.sum()), *np.average(errors, axis=1, weights=pairs).tolist()
+        )
 
-    def part(self) -> Part:
+    def part(self) -> ReportPart:
         """Return a row for each vehicle, and one for all."""
         rows = [
             (name, *each.cells()) for name, each in (*self.by_vehicle.items(), ("all", self.total))
@@ -78,7 +80,7 @@ class Gains:
         header = ("vehicle", "true values", "as released", "calibrated", "change")
         call = f"calibration({'classes=True' * (self.metric == ERROR_RATE)})"
         note = f"This needs true values in the vehicle, and Released.{call} in its application."
-        return Part((title, header, rows), (note,), METHOD)
+        return ReportPart((title, header, rows), (note,), METHOD)
 
     def results(self) -> dict[str, Any]:
         """Return the figures as ``--json`` has them."""
@@ -109,7 +111,7 @@ def calibration_gains(probe: Probe, best: Checkpoint) -> Gains | None:
                 errors = (_wrong if has_classes else _absolute)(outputs[kept], truths[kept])
             except HetertrainError:  # A vehicle could not calibrate this output either.
                 return None
-            gains[name] = Gain(len(kept), *errors.mean(axis=1).tolist())
+            gains[name] = CalibrationGain(len(kept), *errors.mean(axis=1).tolist())
     return Gains(metric, gains) if gains else None
 
 

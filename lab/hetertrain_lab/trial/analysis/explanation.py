@@ -15,7 +15,7 @@ from hetertrain._cli.progress import working
 from hetertrain_core.base.errors import TaskError, TrainError
 from hetertrain_core.evaluation.evaluation import summarise
 from hetertrain_lab.demo.references import References
-from hetertrain_lab.reports.overview import Part
+from hetertrain_lab.reports.overview import ReportPart
 from hetertrain_lab.reports.report import POOLED, format_number
 from hetertrain_lab.trial.fleet import Control, FleetRun, run_fleet
 from hetertrain_lab.trial.gap import Scale
@@ -80,7 +80,7 @@ PASSING_LAG = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Cause:
+class GapCause:
     """What one control has shown."""
 
     name: str
@@ -94,15 +94,15 @@ class Cause:
 
 
 @dataclass(frozen=True, slots=True)
-class Explanation:
+class GapExplanation:
     """The causes of one gap, in the order of their controls."""
 
     fleet: float
     pooled: float
-    causes: tuple[Cause, ...]
+    causes: tuple[GapCause, ...]
 
     @property
-    def ranked(self) -> list[Cause]:
+    def ranked(self) -> list[GapCause]:
         """The causes that were tested, the largest first."""
         tested = (cause for cause in self.causes if cause.share is not None)
         return sorted(tested, key=lambda cause: -(cause.share or 0.0))
@@ -127,7 +127,7 @@ class Explanation:
         ]
         return {"causes": rows, "unexplained": self.unexplained}
 
-    def part(self) -> Part:
+    def part(self) -> ReportPart:
         """Return the table of shares, and a remedy for each large one."""
         rows = [
             (*TEXTS[c.name][:2], format_number(c.figure), _percent(c.share)) for c in self.causes
@@ -149,7 +149,7 @@ class Explanation:
         )
         fleet, pooled = format_number(self.fleet), format_number(self.pooled)
         title = f"Why the fleet's best model has {fleet}, not {pooled}"
-        return Part(
+        return ReportPart(
             (title, ("cause", "control", "its result", "share of the gap"), rows),
             tuple(notes),
             (method,),
@@ -164,7 +164,7 @@ def pooled_figure(references: References, *, mixes: bool = True) -> float | None
     return None if found.stopped else summarise(found.best).metrics.get(references.headline.name)
 
 
-def explain(run: FleetRun, pooled: float, references: References) -> Explanation:
+def explain(run: FleetRun, pooled: float, references: References) -> GapExplanation:
     """Run the controls for a fleet that is behind the ``pooled`` value of its ``references``."""
     chain = _Chain(run, pooled)
     is_dense = run.scheduled.options().sync_policy().is_dense
@@ -178,13 +178,13 @@ def explain(run: FleetRun, pooled: float, references: References) -> Explanation
     hardware = chain.remove(HARDWARE, control, "the vehicles are equal" * is_equal)
     pool = run.probe.pool()
     data, length = chain.lengthen(replace(chain.control, batches=pool.batches), pool.obstacle)
-    norm = Cause(name=BATCH_NORM, reason=pool.obstacle or "the control did not finish")
+    norm = GapCause(name=BATCH_NORM, reason=pool.obstacle or "the control did not finish")
     if not run.probe.has_batch_norm:
         norm = replace(norm, reason="the model has no BatchNorm")
     elif run.batch_norm is not None and run.batch_norm.fixed_at is not None:
         norm = replace(norm, reason="the fleet has fixed them")
     elif not pool.obstacle and (figure := pooled_figure(references, mixes=False)) is not None:
-        norm = Cause(name=BATCH_NORM, figure=figure, share=1 - chain.closed(figure))
+        norm = GapCause(name=BATCH_NORM, figure=figure, share=1 - chain.closed(figure))
     steps = LENGTH_FACTOR * run.steps
     found = [
         replace(cause, remedy=remedies[cause.name].format(steps=steps))
@@ -192,7 +192,7 @@ def explain(run: FleetRun, pooled: float, references: References) -> Explanation
         else cause
         for cause in (compression, *_divide(hardware, data, norm), length)
     ]
-    return Explanation(run.figure, pooled, tuple(found))
+    return GapExplanation(run.figure, pooled, tuple(found))
 
 
 def _stale_updates(run: FleetRun, lossless: Scale) -> float:
@@ -202,7 +202,9 @@ def _stale_updates(run: FleetRun, lossless: Scale) -> float:
     return (1 - at / run.result.seconds) * run.result.updates / len(run.vehicles)
 
 
-def _divide(hardware: Cause, data: Cause, norm: Cause) -> tuple[Cause, Cause, Cause]:
+def _divide(
+    hardware: GapCause, data: GapCause, norm: GapCause
+) -> tuple[GapCause, GapCause, GapCause]:
     """Divide what equal hardware and even data have gained together among the three causes.
 
     Even data alone would gain all of it. The hardware therefore keeps its gain only in proportion
@@ -238,20 +240,20 @@ class _Chain:
         lead, fleet = self._run.scale.lead, self._run.figure
         return min(lead(figure, fleet) / lead(self._pooled, fleet), 1.0)
 
-    def remove(self, name: str, control: Control, obstacle: str) -> Cause:
+    def remove(self, name: str, control: Control, obstacle: str) -> GapCause:
         found = obstacle or self._try(name, control)
         if isinstance(found, str):
-            return Cause(name=name, reason=found)
+            return GapCause(name=name, reason=found)
         if (cause := self._credit(name, found.best())).share:
             self.control = control
         return cause
 
-    def lengthen(self, control: Control, obstacle: str) -> tuple[Cause, Cause]:
+    def lengthen(self, control: Control, obstacle: str) -> tuple[GapCause, GapCause]:
         """Test the data and the length in one run, whose first part has the trial's length."""
         found = self._try(DATA, replace(control, length=LENGTH_FACTOR, target=self._pooled))
         if isinstance(found, str):
-            return Cause(name=DATA, reason=found), Cause(name=LENGTH, reason=found)
-        data = Cause(name=DATA, reason=obstacle)
+            return GapCause(name=DATA, reason=found), GapCause(name=LENGTH, reason=found)
+        data = GapCause(name=DATA, reason=obstacle)
         if control.batches is not None:
             data = self._credit(DATA, found.best(self._seconds))
         return data, self._credit(LENGTH, found.best())
@@ -266,12 +268,12 @@ class _Chain:
         self.newest = found.scale
         return found.scale
 
-    def _credit(self, name: str, figure: float) -> Cause:
+    def _credit(self, name: str, figure: float) -> GapCause:
         before, self._closed = self._closed, max(self._closed, self.closed(figure))
-        return Cause(name=name, figure=figure, share=self._closed - before)
+        return GapCause(name=name, figure=figure, share=self._closed - before)
 
 
-def _title(cause: Cause) -> str:
+def _title(cause: GapCause) -> str:
     name = TEXTS[cause.name][0]
     return name[0].upper() + name[1:]
 

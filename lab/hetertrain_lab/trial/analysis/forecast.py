@@ -23,7 +23,7 @@ from hetertrain_core.base.text import duration, many
 from hetertrain_core.protocol.messages import Need
 from hetertrain_core.releases.files.compression import compressed_sizes
 from hetertrain_core.releases.packages.packages import files_of
-from hetertrain_lab.reports.overview import Part
+from hetertrain_lab.reports.overview import ReportPart
 from hetertrain_lab.reports.report import format_number
 from hetertrain_lab.sim.simulator import memory_directory
 from hetertrain_lab.trial.analysis.duration import Duration, measure_duration, time_to_gain, unknown
@@ -83,7 +83,7 @@ class Forecast:
         continuous = (costs.continuous_text,) * costs.trains_continuously
         return (*continuous, costs.budget_text, projected, self.duration.basis)
 
-    def part(self) -> Part:
+    def part(self) -> ReportPart:
         """Return the forecast's table and notes."""
         costs, work = self.costs, self.costs.workload
         level = f" until {self.metric} {format_number(self.duration.level)}"
@@ -105,7 +105,7 @@ class Forecast:
         title = f"Forecast for {work.vehicles:,} vehicles that drive {minutes:g} minutes a day"
         note = self.origin if self.duration.days else self.duration.basis
         method = tuple(each for each in self.notes if each != note)
-        return Part((title, ("", "likely", "range"), rows), (note,) * bool(note), method)
+        return ReportPart((title, ("", "likely", "range"), rows), (note,) * bool(note), method)
 
 
 def forecast(sample: FleetRun, vehicles: int, fleet: FleetRun | None = None) -> Forecast:

@@ -20,7 +20,7 @@ from hetertrain_lab.trial.turns import STEPS_FACTOR, STEPS_FACTOR_MAX
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Verdict:
+class TrialVerdict:
     """What may be concluded from the leading run of a trial."""
 
     run: FleetRun

@@ -18,7 +18,7 @@ from hetertrain_lab.reports.report import (
     by_reason,
 )
 from hetertrain_lab.sim.learning.fleet_task import FleetTask, attributed_to
-from hetertrain_lab.sim.learning.pooling import Pool, pool_data
+from hetertrain_lab.sim.learning.pooling import PooledData, pool_data
 from hetertrain_lab.sim.scenario import Learning
 from hetertrain_lab.trial.data import (
     TrialData,
@@ -65,7 +65,7 @@ class Probe:
         )
 
     @working("Pooling the data")
-    def pool(self) -> Pool:
+    def pool(self) -> PooledData:
         """Reload the vehicles' data, and mix it into one stream of batches."""
         task = self.new_task()
         return pool_data(task, [task.trainer(node) for node in self.nodes], self.settings.seed)

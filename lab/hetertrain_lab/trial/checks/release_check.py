@@ -12,7 +12,7 @@ from pathlib import Path
 
 from hetertrain._cli.progress import working
 from hetertrain._export.processor import on_processor
-from hetertrain._export.verification import Verification
+from hetertrain._export.verification import ExportVerification
 from hetertrain._sandbox.task_process import judge_export
 from hetertrain._task import Task
 from hetertrain._task.device import forked_rng
@@ -32,7 +32,7 @@ from hetertrain_vehicle.dry_run.rebuilt import (
     placed,
     rebuild,
 )
-from hetertrain_vehicle.trainer.optimizer.schedules import Progress
+from hetertrain_vehicle.trainer.optimizer.schedules import TrainingProgress
 
 EPOCH_SECONDS_MAX, VEHICLES_MAX = 5.0, 32
 
@@ -43,7 +43,7 @@ def check_release(
     best: Checkpoint,
     earlier: Sequence[Finding],
     *,
-    progress: Progress | None = None,
+    progress: TrainingProgress | None = None,
     is_trained: bool = False,
 ) -> tuple[list[Finding], list[str]]:
     """Compare the best version with its release: the rebuilt model on the data of the dry run's
@@ -89,7 +89,7 @@ def _sentence(note: str) -> str:
 
 
 def _inspect_model(
-    probe: Probe, best: Checkpoint, progress: Progress | None
+    probe: Probe, best: Checkpoint, progress: TrainingProgress | None
 ) -> tuple[Rebuilt, list[Located]]:
     fleet, real = probe.new_task(), RealCalls()
     trainer = fleet.trainer(probe.sound)
@@ -113,7 +113,7 @@ def _inspect_files(probe: Probe, rebuilt: Rebuilt, *, is_trained: bool) -> FileF
     others = map(fleet.trainer, nodes[: VEHICLES_MAX - 1])
     rebuilt.others = [each for each in others if not fleet.result(rebuilt.model, each).failure]
     task = fleet.new_task()
-    model, verification = rebuild(rebuilt.trainer, task), Verification(refuses_extremes=False)
+    model, verification = rebuild(rebuilt.trainer, task), ExportVerification(refuses_extremes=False)
     with tempfile.TemporaryDirectory(prefix="hetertrain-release-") as name, exporter_silenced():
         with verification.applied(), on_processor(model):
             task.export(model, folder := Path(name))

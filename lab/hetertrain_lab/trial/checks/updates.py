@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from hetertrain_cloud.text.refusal_help import explanation
-from hetertrain_lab.sim.fleet import Result
+from hetertrain_lab.sim.fleet import SimulationResult
 from hetertrain_lab.sim.refusals import ExplainedFleet, Refusals
 
 UPDATES_MIN = 3
@@ -57,7 +57,7 @@ class Updates:
         }
 
 
-def count_updates(fleet: ExplainedFleet, result: Result) -> Updates:
+def count_updates(fleet: ExplainedFleet, result: SimulationResult) -> Updates:
     """Count the updates of a fleet that has run."""
     num_sent = sum(usage.updates for usage in result.vehicles.values())
     num_clamped = sum(vehicle.num_clamped for vehicle in fleet.vehicles)

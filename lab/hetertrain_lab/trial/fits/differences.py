@@ -19,7 +19,7 @@ GAP_OF_EXTREMES = 1.25
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Fit:
+class DataFit:
     """What one call has learnt from a vehicle's data: classes, or a transformation of numbers."""
 
     rows: int
@@ -34,7 +34,7 @@ class Fit:
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class FitDifference:
     """One column in which two fits differ."""
 
     column: int | None
@@ -43,7 +43,7 @@ class Difference:
     size: float = float("inf")
 
 
-def differences(first: Fit, second: Fit, vehicles: tuple[str, str]) -> list[Difference]:
+def differences(first: DataFit, second: DataFit, vehicles: tuple[str, str]) -> list[FitDifference]:
     """Compare two fits, which ``vehicles`` have made at the same place of the task."""
     try:
         if first.transform is None or second.transform is None:
@@ -55,24 +55,26 @@ def differences(first: Fit, second: Fit, vehicles: tuple[str, str]) -> list[Diff
         return []
 
 
-def _of_classes(first: Fit, second: Fit, vehicles: tuple[str, str]) -> Iterator[Difference]:
+def _of_classes(
+    first: DataFit, second: DataFit, vehicles: tuple[str, str]
+) -> Iterator[FitDifference]:
     for column, lists in enumerate(zip(first.classes, second.classes, strict=False)):
         # A vehicle that lacks only the last classes gives the others their usual codes.
         for code, (one, other) in enumerate(zip(*lists, strict=False)):
             if repr(one) != repr(other) and one != other:  # NaN is not equal to itself.
                 name = _name_of(second, column, len(second.classes))
                 text = f"is {one!r} on {vehicles[0]}, but {other!r} on {vehicles[1]}"
-                yield Difference(None, f"class {code}{name and f' of {name}'} {text}")
+                yield FitDifference(None, f"class {code}{name and f' of {name}'} {text}")
                 return
 
 
 def _of_numbers(
-    first: Fit, second: Fit, outputs: list[NDArray[np.float64]], vehicles: tuple[str, str]
-) -> Iterator[Difference]:
+    first: DataFit, second: DataFit, outputs: list[NDArray[np.float64]], vehicles: tuple[str, str]
+) -> Iterator[FitDifference]:
     one, other = outputs
     if one.shape != other.shape:
         text = f"{one.shape[1]} columns on {vehicles[0]}, but {other.shape[1]} on {vehicles[1]}"
-        yield Difference(None, f"it gives {text}")
+        yield FitDifference(None, f"it gives {text}")
         return
     gap_min = min(max(GAP_MIN, GAP_ERRORS / sqrt(min(first.rows, second.rows))), GAP_MAX)
     gap_min = GAP_OF_EXTREMES if second.uses_extremes else gap_min
@@ -90,10 +92,10 @@ def _of_numbers(
             f"{each[row, column]:.3g} on {vehicle}"
             for each, vehicle in zip(outputs, vehicles, strict=True)
         )
-        yield Difference(column, f"{name} becomes {first_text}, but {second_text}", gaps[column])
+        yield FitDifference(column, f"{name} becomes {first_text}, but {second_text}", gaps[column])
 
 
-def _input_of(fit: Fit, row: int, column: int, width: int) -> float | None:
+def _input_of(fit: DataFit, row: int, column: int, width: int) -> float | None:
     """Return the input behind an output, if the columns of both correspond."""
     try:
         inputs = _matrix(fit.sample)
@@ -103,7 +105,7 @@ def _input_of(fit: Fit, row: int, column: int, width: int) -> float | None:
     return None if is_mixed or inputs.shape[1] != width else float(inputs[row, column])
 
 
-def _name_of(fit: Fit, column: int, width: int) -> str:
+def _name_of(fit: DataFit, column: int, width: int) -> str:
     if len(fit.names) == width:
         return f"column {fit.names[column]!r}"
     return f"column {column}" * (width > 1)

@@ -1,4 +1,4 @@
-"""Reports the fits of scikit-learn, pandas, NumPy, PyTorch and plain Python to a ``Watch``.
+"""Reports the fits of scikit-learn, pandas, NumPy, PyTorch and plain Python to a ``FitWatch``.
 
 Scaling by hand shows in a call of ``std`` or ``max``, whose input gives the whole scaler.
 An altered result keeps the order and the grouping of values, so that rows stay where they were:
@@ -24,23 +24,23 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from hetertrain._task.failures import code_of
-from hetertrain_lab.trial.fits.differences import Fit
-from hetertrain_lab.trial.fits.watch import FitPlace, Watch, is_installed
+from hetertrain_lab.trial.fits.differences import DataFit
+from hetertrain_lab.trial.fits.watch import FitPlace, FitWatch, is_installed
 
 SAMPLE_ROWS, VALUES_MAX, CLASSES_MAX = 256, 1 << 20, 1 << 16
 _METHODS = frozenset(("fit", "fit_transform", "partial_fit", "transform"))
 _COMPOSITES = frozenset(("transformers", "transformer_list"))
 """The parts of a ``ColumnTransformer`` or a ``FeatureUnion`` are watched one by one."""
 _DISTINCT = (set, frozenset, dict, KeysView)
-_current: ContextVar[Watch | None] = ContextVar("watch", default=None)
+_current: ContextVar[FitWatch | None] = ContextVar("watch", default=None)
 """A module that is imported during a watch may keep a wrapper, which then only passes calls on."""
 
-Handler = Callable[[Watch, FitPlace, Any, tuple[Any, ...], dict[str, Any]], Any]
+Handler = Callable[[FitWatch, FitPlace, Any, tuple[Any, ...], dict[str, Any]], Any]
 """Gets a call's result and arguments, and returns the result for the caller."""
 
 
 @contextmanager
-def watching(watch: Watch) -> Iterator[None]:
+def watching(watch: FitWatch) -> Iterator[None]:
     """Watch scikit-learn, pandas and NumPy within the block, even if it imports them."""
     with ExitStack() as undo:
         undo.callback(_current.reset, _current.set(watch))
@@ -209,7 +209,7 @@ def _call_estimator(
     return _scaled(result, watch, 2)
 
 
-def _fit_of(estimator: Any, given: Any) -> Fit:
+def _fit_of(estimator: Any, given: Any) -> DataFit:
     own = vars(estimator)
     rows = given.shape[0] if hasattr(given, "shape") else len(given)
     classes: list[Any] = []
@@ -218,8 +218,8 @@ def _fit_of(estimator: Any, given: Any) -> Fit:
     if words := own.get("vocabulary_"):
         classes = [sorted(words, key=words.get)]
     if len(classes):
-        return Fit(rows=rows, names=_names(given), classes=list(map(_listed, classes)))
-    return Fit(
+        return DataFit(rows=rows, names=_names(given), classes=list(map(_listed, classes)))
+    return DataFit(
         rows=max(rows, int(np.min(own.get("n_samples_seen_", 0)))),
         names=_names(given),
         transform=deepcopy(estimator).transform,
@@ -228,7 +228,9 @@ def _fit_of(estimator: Any, given: Any) -> Fit:
     )
 
 
-def _on_factorize(watch: Watch, site: FitPlace, result: Any, arguments: Any, _options: Any) -> Any:
+def _on_factorize(
+    watch: FitWatch, site: FitPlace, result: Any, arguments: Any, _options: Any
+) -> Any:
     codes, classes = result
     _record_classes(watch, site, classes, _names(arguments[0]) if arguments else [])
     if site != watch.altered:
@@ -238,13 +240,13 @@ def _on_factorize(watch: Watch, site: FitPlace, result: Any, arguments: Any, _op
     return _next_codes(codes, len(classes), watch), classes[order]
 
 
-def _on_codes(watch: Watch, site: FitPlace, result: Any, arguments: Any, _options: Any) -> Any:
+def _on_codes(watch: FitWatch, site: FitPlace, result: Any, arguments: Any, _options: Any) -> Any:
     site = FitPlace(site.file, site.line, site.name, str(_names(result)))
     _record_classes(watch, site, classes := arguments[0].categories, [])
     return _next_codes(result, len(classes), watch) if site == watch.altered else result
 
 
-def _on_dummies(watch: Watch, site: FitPlace, result: Any, arguments: Any, options: Any) -> Any:
+def _on_dummies(watch: FitWatch, site: FitPlace, result: Any, arguments: Any, options: Any) -> Any:
     given = arguments[0] if arguments else options["data"]
     new = [name for name in result.columns if name not in getattr(given, "columns", ())]
     _record_classes(watch, site, new, [])
@@ -254,7 +256,7 @@ def _on_dummies(watch: Watch, site: FitPlace, result: Any, arguments: Any, optio
     return result[[*result.columns[: -len(new)], *new[1:], new[0]]]
 
 
-def _on_unique(watch: Watch, site: FitPlace, result: Any, arguments: Any, _options: Any) -> Any:
+def _on_unique(watch: FitWatch, site: FitPlace, result: Any, arguments: Any, _options: Any) -> Any:
     """A task may number the values itself. A repeated first one raises each of its codes."""
     _record_classes(watch, site, result, _names(arguments[0]))
     if site != watch.altered:
@@ -266,7 +268,7 @@ def _on_unique(watch: Watch, site: FitPlace, result: Any, arguments: Any, _optio
 
 
 def _on_array_unique(
-    watch: Watch, site: FitPlace, result: Any, arguments: Any, options: Any
+    watch: FitWatch, site: FitPlace, result: Any, arguments: Any, options: Any
 ) -> Any:
     """With ``return_inverse``, NumPy and PyTorch return the codes too."""
     if not isinstance(result, tuple):
@@ -277,11 +279,13 @@ def _on_array_unique(
     return (classes, codes, *result[2:])
 
 
-def _record_classes(watch: Watch, site: FitPlace, classes: Any, names: list[object]) -> None:
-    watch.record(site, lambda: Fit(rows=0, names=names, classes=[_listed(classes)]))
+def _record_classes(watch: FitWatch, site: FitPlace, classes: Any, names: list[object]) -> None:
+    watch.record(site, lambda: DataFit(rows=0, names=names, classes=[_listed(classes)]))
 
 
-def _on_statistic(watch: Watch, site: FitPlace, result: Any, arguments: Any, options: Any) -> Any:
+def _on_statistic(
+    watch: FitWatch, site: FitPlace, result: Any, arguments: Any, options: Any
+) -> Any:
     """Record the scaler that a standard deviation or a maximum would be a part of."""
     values = result[0] if isinstance(result, tuple) else result
     watch.record(site, lambda: _scaler_of(site, values, arguments, options))
@@ -296,14 +300,14 @@ def _on_statistic(watch: Watch, site: FitPlace, result: Any, arguments: Any, opt
     return type(result)((altered, result[1])) if isinstance(result, tuple) else altered
 
 
-def _scaler_of(site: FitPlace, result: Any, arguments: Any, options: Any) -> Fit:
+def _scaler_of(site: FitPlace, result: Any, arguments: Any, options: Any) -> DataFit:
     columns, rows = _columns_of(result, arguments, options)
     if site.name == "max":
         centre = np.nanmin(columns, axis=0)
         spread = np.nanmax(columns, axis=0) - centre
     else:
         centre, spread = np.nanmean(columns, axis=0), np.nanstd(columns, axis=0)
-    return Fit(
+    return DataFit(
         rows=rows,
         names=list(result.index) if hasattr(result, "iloc") else _names(arguments[0]),
         transform=lambda values: (values - centre) / np.where(spread > 0, spread, 1.0),
@@ -333,7 +337,7 @@ def _columns_of(result: Any, arguments: Any, options: Any) -> tuple[Any, int]:
     return moved.reshape(-1, int(np.prod(moved.shape[len(axes) :]))), rows
 
 
-def _scaled(values: Any, watch: Watch, factor: int, *, is_flat: bool = False) -> Any:
+def _scaled(values: Any, watch: FitWatch, factor: int, *, is_flat: bool = False) -> Any:
     """Multiply the columns to alter. If ``is_flat``, each value stands for a column."""
     shape = np.shape(values)
     if watch.columns is None or not shape or hasattr(values, "toarray"):
@@ -344,7 +348,7 @@ def _scaled(values: Any, watch: Watch, factor: int, *, is_flat: bool = False) ->
     return values * (torch.as_tensor(factors) if torch.is_tensor(values) else factors)
 
 
-def _next_codes(codes: Any, count: int, watch: Watch) -> Any:
+def _next_codes(codes: Any, count: int, watch: FitWatch) -> Any:
     return (codes + 1) % count if watch.wraps_codes else codes + 1
 
 

@@ -30,9 +30,9 @@ from hetertrain_core.base.errors import TaskError
 from hetertrain_core.base.text import printable
 from hetertrain_core.learning.layout import matches
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
-from hetertrain_lab.trial.fits.differences import Difference, Fit, differences
+from hetertrain_lab.trial.fits.differences import DataFit, FitDifference, differences
 from hetertrain_lab.trial.fits.libraries import TensorStatistics, watching
-from hetertrain_lab.trial.fits.watch import CALLS_MAX, FitPlace, Watch
+from hetertrain_lab.trial.fits.watch import CALLS_MAX, FitPlace, FitWatch
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 BATCHES, STEPS, VALUES_MAX = 4, 2, 1 << 12
@@ -59,7 +59,7 @@ Rows = list[NDArray[np.float64]]
 class _Suspect:
     node: Node
     is_of_classes: bool
-    differences: list[Difference]
+    differences: list[FitDifference]
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class OwnFits:
     """Compares the fits of a trial's vehicles, one vehicle after the other."""
 
     fleet: FleetTask
-    _usual: dict[tuple[FitPlace, int], tuple[str, Fit]] = field(default_factory=dict)
+    _usual: dict[tuple[FitPlace, int], tuple[str, DataFit]] = field(default_factory=dict)
     """The fit that later ones are compared with, and its vehicle, by its site and call."""
     _calls: dict[FitPlace, int] = field(default_factory=dict)
     _per_example: set[FitPlace] = field(default_factory=set)
@@ -118,10 +118,10 @@ class OwnFits:
                 found[line] = finding
         return tuple(found.values())
 
-    def _new_watch(self) -> Watch:
-        return Watch(type(self.fleet.task).__module__.partition(".")[0])
+    def _new_watch(self) -> FitWatch:
+        return FitWatch(type(self.fleet.task).__module__.partition(".")[0])
 
-    def _compare(self, watch: Watch, node: Node, trainer: Trainer) -> None:
+    def _compare(self, watch: FitWatch, node: Node, trainer: Trainer) -> None:
         name = self.fleet.name(node)
         for site, fits in watch.fits.items():
             is_irregular = self._calls.setdefault(site, len(fits)) != len(fits)
@@ -159,7 +159,7 @@ class OwnFits:
         return _describe(site, suspect, left[0]).proven_if(is_proven)
 
     def _feeds(
-        self, site: FitPlace, suspect: _Suspect, among: list[Difference], usual: _Load
+        self, site: FitPlace, suspect: _Suspect, among: list[FitDifference], usual: _Load
     ) -> bool:
         columns = [each.column for each in among if each.column is not None]
         for wraps_codes in (False, True)[: 1 + suspect.is_of_classes]:
@@ -188,7 +188,7 @@ class OwnFits:
                 self._unaltered[node.id] = replace(second, outcome=outcome)
         return self._unaltered[node.id]
 
-    def _load(self, node: Node, watch: Watch) -> _Load | None:
+    def _load(self, node: Node, watch: FitWatch) -> _Load | None:
         if not self._loads_left:
             return None
         self._loads_left -= 1
@@ -206,7 +206,7 @@ class OwnFits:
         return None
 
 
-def _describe(site: FitPlace, suspect: _Suspect, difference: Difference) -> Finding:
+def _describe(site: FitPlace, suspect: _Suspect, difference: FitDifference) -> Finding:
     name = _SHOWN_AS.get(site.name, site.name)
     effect, remedy = CLASSES if suspect.is_of_classes else NUMBERS
     what = name if site.is_explicit or suspect.is_of_classes else f"the scaling by {name}"

@@ -13,7 +13,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from hetertrain_lab.trial.fits.differences import Fit
+from hetertrain_lab.trial.fits.differences import DataFit
 
 CALLS_MAX = 256
 """A line that fits more often does so for each example, which is the same rule on all vehicles."""
@@ -42,7 +42,7 @@ class FitPlace:
 
 
 @dataclass(slots=True)
-class Watch:
+class FitWatch:
     """One vehicle's fits. To test what they feed, the results of some may be altered."""
 
     package: str
@@ -52,7 +52,7 @@ class Watch:
     """The columns to alter, or None for all."""
     wraps_codes: bool = False
     """Whether the highest code of a class is altered to 0, and not to the next integer."""
-    fits: dict[FitPlace, list[Fit | None]] = field(default_factory=dict)
+    fits: dict[FitPlace, list[DataFit | None]] = field(default_factory=dict)
     estimators: dict[int, tuple[Any, FitPlace]] = field(default_factory=dict)
     """The fitted transformers by their id, which holding them keeps unique."""
     is_busy: bool = False
@@ -82,7 +82,7 @@ class Watch:
             frame = frame.f_back
         return None
 
-    def record(self, site: FitPlace, describe: Callable[[], Fit | None]) -> None:
+    def record(self, site: FitPlace, describe: Callable[[], DataFit | None]) -> None:
         """Add a fit. One that cannot be described still counts as a call."""
         fits, fit = self.fits.setdefault(site, []), None
         if len(fits) > CALLS_MAX:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 from hetertrain_core.base.errors import SettingsError
 
 if TYPE_CHECKING:
-    from hetertrain._cli.broker_check.broker_properties import Result
-    from hetertrain._cli.broker_check.demand import Fleet
+    from hetertrain._cli.broker_check.broker_properties import PropertyResult
+    from hetertrain._cli.broker_check.demand import FleetLoad
     from hetertrain._cli.broker_check.load_check import BurstTest
 
 BURST_SECONDS = 10.0
@@ -56,7 +56,7 @@ def _flag(name: str) -> str:
 class LoadRequest:
     """The fleet that the user has described, and the duration of its bursts."""
 
-    fleet: Fleet
+    fleet: FleetLoad
     burst_seconds: float
     packet_bytes_max: int | None = None
     """The broker's Maximum Packet Size, once that is known."""
@@ -111,7 +111,7 @@ def requested(arguments: argparse.Namespace) -> LoadRequest | None:
     Raises:
         SettingsError: a value is out of range, or the description is incomplete.
     """
-    from hetertrain._cli.broker_check.demand import VEHICLE_TIER, Fleet
+    from hetertrain._cli.broker_check.demand import VEHICLE_TIER, FleetLoad
     from hetertrain_core.learning.tiers import TIERS
 
     names = (*_NUMBERS, "vehicle_tier", "dry_run")
@@ -130,7 +130,7 @@ def requested(arguments: argparse.Namespace) -> LoadRequest | None:
         raise SettingsError(
             f"--vehicle-bandwidth-class must be one of {', '.join(TIERS)}, not {tier!r}"
         )
-    fleet = Fleet(
+    fleet = FleetLoad(
         vehicles=given["vehicles"],
         online=given.get("online", given["vehicles"]),
         model_bytes=ceil(1e6 * given["model_mb"]),
@@ -143,14 +143,14 @@ def requested(arguments: argparse.Namespace) -> LoadRequest | None:
     return LoadRequest(fleet, given.get("burst_seconds", BURST_SECONDS))
 
 
-def notes(results: dict[str, Result]) -> list[str]:
+def notes(results: dict[str, PropertyResult]) -> list[str]:
     """Return the remedies for a rate that is lacking, or else what a passed burst leaves open."""
-    from hetertrain._cli.broker_check.broker_properties import RATE_REMEDIES, Outcome
+    from hetertrain._cli.broker_check.broker_properties import RATE_REMEDIES, PropertyOutcome
 
     outcomes = {results[name].outcome for name in ("send_rate", "receive_rate")}
-    if Outcome.LACKING in outcomes:
+    if PropertyOutcome.LACKING in outcomes:
         return list(RATE_REMEDIES)
-    if Outcome.PRESENT not in outcomes:
+    if PropertyOutcome.PRESENT not in outcomes:
         return []
     return [
         "A burst does not establish a lasting rate, nor quotas for a whole account or for retained"

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 
-class Outcome(StrEnum):
+class PropertyOutcome(StrEnum):
     """What a check found out about a property."""
 
     PRESENT = "present"
@@ -24,10 +24,10 @@ class Property:
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class PropertyResult:
     """The outcome for one property, and the evidence."""
 
-    outcome: Outcome
+    outcome: PropertyOutcome
     found: str
 
 
@@ -94,7 +94,7 @@ RATE_REMEDIES = (
 )
 
 
-def missing(results: dict[str, Result]) -> list[str]:
+def missing(results: dict[str, PropertyResult]) -> list[str]:
     """Return the needed properties that are not known to be present."""
     needed = (name for name in results if ALL_PROPERTIES[name].is_needed)
-    return [name for name in needed if results[name].outcome is not Outcome.PRESENT]
+    return [name for name in needed if results[name].outcome is not PropertyOutcome.PRESENT]

@@ -51,7 +51,7 @@ class Load:
 
 
 @dataclass(slots=True)
-class Record:
+class BurstRecord:
     """What happened to a burst. Times are in seconds since its start."""
 
     load: Load
@@ -106,7 +106,7 @@ class Burst:
         self._load, self._senders, self._topics = load, senders, list(receivers)
         self._receivers = receivers
         self._filler = secrets.token_bytes(load.message_bytes - _NUMBER_BYTES)
-        self._record = Record(load)
+        self._record = BurstRecord(load)
         self._unacknowledged: list[set[int]] = [set() for _ in senders]
         self._newest_acknowledged = [-1] * len(senders)
         self._marked: set[str] = set()
@@ -116,7 +116,9 @@ class Burst:
         self._is_over = False
         self._began_at = self._moved_at = time.monotonic()
 
-    def run(self, seconds_max: float, round_trip_seconds: float, *, pauses: bool = False) -> Record:
+    def run(
+        self, seconds_max: float, round_trip_seconds: float, *, pauses: bool = False
+    ) -> BurstRecord:
         """Send until the outcome is known, or for ``seconds_max`` at most.
 
         With ``pauses``, the receivers read nothing until the broker has acknowledged everything.

@@ -17,7 +17,7 @@ from hetertrain_core.base.errors import SettingsError, TransportError
 from hetertrain_core.base.text import printable
 
 if TYPE_CHECKING:
-    from hetertrain._cli.broker_check.broker_properties import Result
+    from hetertrain._cli.broker_check.broker_properties import PropertyResult
     from hetertrain_core.link.service import ConnectionSettings
 
 TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX = 60.0, 3600
@@ -104,7 +104,7 @@ def _run(arguments: argparse.Namespace) -> int:
     return TransportError.exit_code if missing(results) else 0
 
 
-def _print_json(broker: str, results: dict[str, Result], more: dict[str, object]) -> None:
+def _print_json(broker: str, results: dict[str, PropertyResult], more: dict[str, object]) -> None:
     from hetertrain._cli.broker_check.broker_properties import ALL_PROPERTIES, missing
 
     rows = [
@@ -121,12 +121,16 @@ def _print_json(broker: str, results: dict[str, Result], more: dict[str, object]
     print_json(report)
 
 
-def _print_table(broker: str, results: dict[str, Result]) -> None:
-    from hetertrain._cli.broker_check.broker_properties import ALL_PROPERTIES, Outcome, missing
+def _print_table(broker: str, results: dict[str, PropertyResult]) -> None:
+    from hetertrain._cli.broker_check.broker_properties import (
+        ALL_PROPERTIES,
+        PropertyOutcome,
+        missing,
+    )
 
     rows = []
     for name, result in results.items():
-        known, is_present = ALL_PROPERTIES[name], result.outcome is Outcome.PRESENT
+        known, is_present = ALL_PROPERTIES[name], result.outcome is PropertyOutcome.PRESENT
         colour = "green" if is_present else "red" if known.is_needed else "yellow"
         needed, advice = "yes" if known.is_needed else "no", "" if is_present else known.if_lacking
         rows.append((name, needed, (result.outcome, colour), printable(result.found), advice))

@@ -60,7 +60,7 @@ class Demand:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Fleet:
+class FleetLoad:
     """One job's fleet at its busiest hour."""
 
     vehicles: int
@@ -120,7 +120,7 @@ class Fleet:
         return policy.period_seconds(self.tier.rate_bits_per_second, size)
 
 
-def demands(fleet: Fleet, packet_bytes_max: int | None = None) -> dict[str, Demand]:
+def demands(fleet: FleetLoad, packet_bytes_max: int | None = None) -> dict[str, Demand]:
     """Return what one connection of each kind needs, by the kind's name.
 
     Args:
@@ -200,7 +200,7 @@ def _serving(client: Demand, count: int) -> Demand:
 class _Link:
     """Converts transfers of the fleet's model into rates on a link of one tier."""
 
-    fleet: Fleet
+    fleet: FleetLoad
     tier: Tier
     packet_bytes_max: int | None
 

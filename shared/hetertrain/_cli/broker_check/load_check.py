@@ -14,9 +14,9 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from math import ceil, inf
 
-from hetertrain._cli.broker_check.broker_properties import Outcome, Result
-from hetertrain._cli.broker_check.burst import BACKLOG_SECONDS, Burst, Load, Record
-from hetertrain._cli.broker_check.demand import Fleet, Rate, demands, size_text
+from hetertrain._cli.broker_check.broker_properties import PropertyOutcome, PropertyResult
+from hetertrain._cli.broker_check.burst import BACKLOG_SECONDS, Burst, BurstRecord, Load
+from hetertrain._cli.broker_check.demand import FleetLoad, Rate, demands, size_text
 from hetertrain._cli.broker_check.stepwise_client import StepwiseClient
 from hetertrain_core.base.errors import LinkError
 from hetertrain_core.protocol import topics
@@ -64,7 +64,9 @@ class Path:
     """How many unacknowledged messages a sender may have."""
 
 
-def plan(fleet: Fleet, seconds: float, packet_bytes_max: int | None = None) -> dict[str, BurstTest]:
+def plan(
+    fleet: FleetLoad, seconds: float, packet_bytes_max: int | None = None
+) -> dict[str, BurstTest]:
     """Return the trials for a fleet, by the names of ``LOAD_PROPERTIES``.
 
     Args:
@@ -111,7 +113,7 @@ class LoadCheck:
         """``client(*filters)`` makes a client. No burst outlasts the monotonic time ``ends_at``."""
         self._client, self._user, self._ends_at = client, user, ends_at
 
-    def run(self, trial: BurstTest) -> Result:
+    def run(self, trial: BurstTest) -> PropertyResult:
         """Send a trial's burst, and judge the broker by it."""
         try:
             path = self._measure_path()
@@ -121,7 +123,7 @@ class LoadCheck:
             advice = f"a burst needs up to {2 * PEERS} connections with this credential"
             if error.layer == "acl":
                 advice = f"a burst must publish on and subscribe to {topics.burst(self._user)}"
-            return Result(Outcome.UNTESTED, f"{error.reason}; {advice}")
+            return PropertyResult(PropertyOutcome.UNTESTED, f"{error.reason}; {advice}")
 
     def _new_topic(self) -> str:
         return topics.burst(self._user, secrets.token_hex(8))
@@ -140,7 +142,9 @@ class LoadCheck:
                 raise LinkError("acl", "acknowledged, but not delivered", "")
             return Path(seconds, client.connection.window)
 
-    def _burst(self, trial: BurstTest, path: Path, num_senders: int, num_receivers: int) -> Record:
+    def _burst(
+        self, trial: BurstTest, path: Path, num_senders: int, num_receivers: int
+    ) -> BurstRecord:
         with ExitStack() as stack:
             heard = [self._new_topic() for _ in range(num_receivers)]
             receivers = {topic: stack.enter_context(self._client(topic)) for topic in heard}
@@ -156,15 +160,19 @@ class LoadCheck:
             return burst.run(seconds, path.round_trip_seconds, pauses=trial.pauses)
 
 
-def judge(trial: BurstTest, path: Path, record: Record, spread: Callable[[], Record]) -> Result:
+def judge(
+    trial: BurstTest, path: Path, record: BurstRecord, spread: Callable[[], BurstRecord]
+) -> PropertyResult:
     """Return what a burst shows; ``spread`` repeats it over several connections if necessary."""
     load = trial.load
     if fault := _fault(record):
-        return Result(Outcome.LACKING, f"{fault}, at {load.rate} a second")
+        return PropertyResult(PropertyOutcome.LACKING, f"{fault}, at {load.rate} a second")
     total = f"{load.count:,} messages, {size_text(load.num_bytes)}"
     if trial.pauses:
         if not record.is_complete:
-            return Result(Outcome.UNTESTED, f"only {len(record.arrivals):,} of {total} had arrived")
+            return PropertyResult(
+                PropertyOutcome.UNTESTED, f"only {len(record.arrivals):,} of {total} had arrived"
+            )
         found = f"kept {total} for a subscriber that paused"
     elif record.has_kept_up:
         found = (
@@ -175,11 +183,11 @@ def judge(trial: BurstTest, path: Path, record: Record, spread: Callable[[], Rec
         return _judge_delay(path, record, spread)
     if _ratio(trial.needed, RATE_MAX) > 1:
         reason = f"the fleet needs {trial.needed} a second, which is more than a burst may send"
-        return Result(Outcome.UNTESTED, f"{reason}; {found}")
-    return Result(Outcome.PRESENT, found)
+        return PropertyResult(PropertyOutcome.UNTESTED, f"{reason}; {found}")
+    return PropertyResult(PropertyOutcome.PRESENT, found)
 
 
-def _fault(record: Record) -> str:
+def _fault(record: BurstRecord) -> str:
     """Describe how the broker rejected a burst; empty if it did not."""
     sent = f"{record.num_sent:,} messages"
     match record.failure:
@@ -194,7 +202,9 @@ def _fault(record: Record) -> str:
     return ""
 
 
-def _judge_delay(path: Path, record: Record, spread: Callable[[], Record]) -> Result:
+def _judge_delay(
+    path: Path, record: BurstRecord, spread: Callable[[], BurstRecord]
+) -> PropertyResult:
     found = f"one connection carried {record.achieved} a second instead of {record.load.rate}"
     in_flight = record.achieved * path.round_trip_seconds
     window = Rate(min(WINDOW_MESSAGES_MIN, path.window / 2), WINDOW_BYTES_MIN)
@@ -208,10 +218,12 @@ def _judge_delay(path: Path, record: Record, spread: Callable[[], Record]) -> Re
     elif (again := spread()).has_kept_up or (
         again.achieved.messages > SPREAD_GAIN * record.achieved.messages > 0
     ):
-        return Result(Outcome.LACKING, f"throttles: {found}, and {PEERS} carried {again.achieved}")
+        return PropertyResult(
+            PropertyOutcome.LACKING, f"throttles: {found}, and {PEERS} carried {again.achieved}"
+        )
     else:
         cause = (
             f"{PEERS} connections fell behind too; the limit may be this machine, its network,"
             " or a quota for the whole broker or account"
         )
-    return Result(Outcome.UNTESTED, f"{found}, but {cause}")
+    return PropertyResult(PropertyOutcome.UNTESTED, f"{found}, but {cause}")

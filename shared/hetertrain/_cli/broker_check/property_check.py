@@ -15,8 +15,8 @@ from dataclasses import replace
 from hetertrain._cli.broker_check.broker_properties import (
     LOAD_PROPERTIES,
     PROPERTIES,
-    Outcome,
-    Result,
+    PropertyOutcome,
+    PropertyResult,
 )
 from hetertrain._cli.broker_check.load_check import BurstTest, LoadCheck
 from hetertrain._cli.broker_check.stepwise_client import StepwiseClient
@@ -42,12 +42,16 @@ DELETION_PAUSES_SECONDS = (0.0, 0.25, 1.0, 2.0)
 """Before each attempt. RabbitMQ fails a publish while it removes the queue of a closed session."""
 SHOWN_BY_CLOSING = frozenset({"mqtt5", "large_frames", "retained", "wills"})
 """A broker that lacks one of these ends the connection on which it is used."""
-TIME_IS_UP = Result(Outcome.UNTESTED, "the time is up: raise --timeout-seconds")
-Results = dict[str, Result]
+TIME_IS_UP = PropertyResult(PropertyOutcome.UNTESTED, "the time is up: raise --timeout-seconds")
+Results = dict[str, PropertyResult]
 
 
-def _judged(found: str, otherwise: str, *, holds: bool) -> Result:
-    return Result(Outcome.PRESENT, found) if holds else Result(Outcome.LACKING, otherwise)
+def _judged(found: str, otherwise: str, *, holds: bool) -> PropertyResult:
+    return (
+        PropertyResult(PropertyOutcome.PRESENT, found)
+        if holds
+        else PropertyResult(PropertyOutcome.LACKING, otherwise)
+    )
 
 
 class BrokerCheck:
@@ -100,7 +104,10 @@ class BrokerCheck:
                 if time.monotonic() >= self._ends_at:
                     obstacle = results[name].found
                     break
-                if name in ("mqtt5", "qos1") and results[name].outcome is not Outcome.PRESENT:
+                if (
+                    name in ("mqtt5", "qos1")
+                    and results[name].outcome is not PropertyOutcome.PRESENT
+                ):
                     obstacle = f"requires {name}"
                     break
         finally:
@@ -108,7 +115,10 @@ class BrokerCheck:
                 ends_at, self._ends_at = self._ends_at, time.monotonic() + 2 * self._wait_seconds
                 results |= self._delete_retained()
                 self._ends_at = ends_at
-        return {name: results.get(name, Result(Outcome.UNTESTED, obstacle)) for name in PROPERTIES}
+        return {
+            name: results.get(name, PropertyResult(PropertyOutcome.UNTESTED, obstacle))
+            for name in PROPERTIES
+        }
 
     def run_load(
         self,
@@ -123,11 +133,11 @@ class BrokerCheck:
         check, known = LoadCheck(self._client, self._user, self._ends_at), dict(features)
         for name, trial in trials.items():
             required = "receive_rate" if trial.pauses else "large_frames"
-            if known[required].outcome is not Outcome.PRESENT:
-                known[name] = Result(Outcome.UNTESTED, f"requires {required}")
-            elif name != "send_rate" and known["send_rate"].outcome is Outcome.LACKING:
+            if known[required].outcome is not PropertyOutcome.PRESENT:
+                known[name] = PropertyResult(PropertyOutcome.UNTESTED, f"requires {required}")
+            elif name != "send_rate" and known["send_rate"].outcome is PropertyOutcome.LACKING:
                 # The limit on this burst's senders would look like one on its receiver.
-                known[name] = Result(Outcome.UNTESTED, "requires send_rate")
+                known[name] = PropertyResult(PropertyOutcome.UNTESTED, "requires send_rate")
             elif time.monotonic() + trial.load.seconds >= self._ends_at:
                 known[name] = TIME_IS_UP
             else:
@@ -142,10 +152,10 @@ class BrokerCheck:
         except LinkError as error:
             # A missing right says nothing of what the broker can do, nor does a broken link.
             is_shown = name in SHOWN_BY_CLOSING and error.layer == "mqtt" and not error.is_refusal
-            outcome = Outcome.LACKING if is_shown else Outcome.UNTESTED
+            outcome = PropertyOutcome.LACKING if is_shown else PropertyOutcome.UNTESTED
             may_be_right = error.layer == "acl" or name == "qos1"
             advice = f"the check must {self.rights}" if may_be_right else error.advice
-            results = {name: Result(outcome, f"{error.reason}; {advice}")}
+            results = {name: PropertyResult(outcome, f"{error.reason}; {advice}")}
         if time.monotonic() >= self._ends_at:  # A wait that was cut short proves nothing.
             return {name: TIME_IS_UP}
         return results
@@ -187,7 +197,7 @@ class BrokerCheck:
             is_tls = self._endpoint.ca_file is not None
         found = f"connected with a client id of {CLIENT_ID_CHARACTERS} characters"
         return {
-            "mqtt5": Result(Outcome.PRESENT, found),
+            "mqtt5": PropertyResult(PropertyOutcome.PRESENT, found),
             "tls": _judged("its certificate is valid", "this port has no TLS", holds=is_tls),
         }
 
@@ -197,19 +207,27 @@ class BrokerCheck:
         )
         try:
             with self._client(endpoint=nobody):
-                return {"no_anonymous": Result(Outcome.LACKING, "connected without a credential")}
+                return {
+                    "no_anonymous": PropertyResult(
+                        PropertyOutcome.LACKING, "connected without a credential"
+                    )
+                }
         except LinkError as error:
             if error.layer not in ("mqtt", "tls"):
                 raise
-            return {"no_anonymous": Result(Outcome.PRESENT, error.reason)}
+            return {"no_anonymous": PropertyResult(PropertyOutcome.PRESENT, error.reason)}
 
     def _deliver(self) -> Results:
         with self._client(self._topic) as client:
             if not client.connection.has_qos1:
-                return {"qos1": Result(Outcome.LACKING, "it announces a Maximum QoS of 0")}
+                return {
+                    "qos1": PropertyResult(
+                        PropertyOutcome.LACKING, "it announces a Maximum QoS of 0"
+                    )
+                }
             if not self._echo(client):  # Some brokers check the right to read on delivery.
                 raise LinkError("acl", "acknowledged, but not delivered", "")
-        return {"qos1": Result(Outcome.PRESENT, "acknowledged and delivered")}
+        return {"qos1": PropertyResult(PropertyOutcome.PRESENT, "acknowledged and delivered")}
 
     def _wildcards(self) -> Results:
         with self._client(self._filter) as client:
@@ -228,7 +246,7 @@ class BrokerCheck:
             size = min(client.connection.packet_bytes_max or PACKET_BYTES, PACKET_BYTES)
             if size < PACKET_BYTES_MIN:
                 found = f"its limit is {size:,} bytes, and assignments need {PACKET_BYTES_MIN:,}"
-                return {"large_frames": Result(Outcome.LACKING, found)}
+                return {"large_frames": PropertyResult(PropertyOutcome.LACKING, found)}
             holds = self._echo(client, num_bytes=size - len(self._topic) - mqtt.PACKET_HEAD_BYTES)
         shrunk = (
             ", its announced limit: chunks shrink to fit, but assignments cannot"
@@ -258,9 +276,15 @@ class BrokerCheck:
             end = older.wait(lambda event: isinstance(event, mqtt.Disconnected))
             older.connection.abort()
         if not isinstance(end, mqtt.Disconnected):
-            return {"takeover": Result(Outcome.LACKING, "two connections share a client id")}
+            return {
+                "takeover": PropertyResult(
+                    PropertyOutcome.LACKING, "two connections share a client id"
+                )
+            }
         return {
-            "takeover": Result(Outcome.PRESENT, "the older connection of a client id is closed"),
+            "takeover": PropertyResult(
+                PropertyOutcome.PRESENT, "the older connection of a client id is closed"
+            ),
             "takeover_reason": _judged(
                 "the closed client gets the reason",
                 f"the closed client gets: {end.reason}",
@@ -302,18 +326,20 @@ class BrokerCheck:
         match answer:
             case mqtt.Delivered():
                 return {
-                    "access_rules": Result(
-                        Outcome.LACKING, "it accepted a publish as another node"
+                    "access_rules": PropertyResult(
+                        PropertyOutcome.LACKING, "it accepted a publish as another node"
                     ),
-                    "publish_refusal": Result(Outcome.UNTESTED, "nothing was refused"),
+                    "publish_refusal": PropertyResult(
+                        PropertyOutcome.UNTESTED, "nothing was refused"
+                    ),
                 }
             case mqtt.Denied(_, reason, is_fault=False):
-                refusal = Result(Outcome.PRESENT, f"answered with: {reason}")
+                refusal = PropertyResult(PropertyOutcome.PRESENT, f"answered with: {reason}")
             case mqtt.Disconnected(error=LinkError(layer="acl")):
-                refusal = Result(Outcome.LACKING, "it closes the connection")
+                refusal = PropertyResult(PropertyOutcome.LACKING, "it closes the connection")
             case _:
                 raise LinkError("tcp", "a publish as another node got no answer", "try again")
-        rules = Result(Outcome.PRESENT, "it refused a publish as another node")
+        rules = PropertyResult(PropertyOutcome.PRESENT, "it refused a publish as another node")
         return {"access_rules": rules, "publish_refusal": refusal}
 
     def _subscribe_refusal(self) -> Results:
@@ -327,7 +353,7 @@ class BrokerCheck:
                     raise
             else:
                 found = "nothing was refused: it has no rules, or applies them on delivery"
-                return {"subscribe_refusal": Result(Outcome.UNTESTED, found)}
+                return {"subscribe_refusal": PropertyResult(PropertyOutcome.UNTESTED, found)}
             # The message that was to drain it is still on its way, unless the broker closes.
             answer = client.wait(lambda e: isinstance(e, mqtt.Delivered | mqtt.Disconnected))
         if answer is None:
@@ -338,7 +364,7 @@ class BrokerCheck:
 
     def _delete_retained(self) -> Results:
         left = f"delete the retained message on {self._topic}"
-        result = Result(Outcome.UNTESTED, f"the broker did not confirm it: {left}")
+        result = PropertyResult(PropertyOutcome.UNTESTED, f"the broker did not confirm it: {left}")
         for pause_seconds in DELETION_PAUSES_SECONDS:
             time.sleep(pause_seconds)
             with suppress(LinkError):
@@ -348,7 +374,7 @@ class BrokerCheck:
                     self._drain(client)
                 is_gone = not any(each.is_retained and each.frame for each in client.received)
                 result = _judged("nothing of this check is left", left, holds=is_gone)
-            if result.outcome is Outcome.PRESENT or time.monotonic() >= self._ends_at:
+            if result.outcome is PropertyOutcome.PRESENT or time.monotonic() >= self._ends_at:
                 break
         return {"retained_deletion": result}
 

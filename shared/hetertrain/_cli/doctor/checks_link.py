@@ -22,8 +22,8 @@ import httpx2
 from hetertrain._cli.doctor.run import (
     BUSY,
     SECONDS_MAX,
-    Check,
-    Finding,
+    DoctorCheck,
+    DoctorFinding,
     failed,
     ok,
     skipped,
@@ -57,13 +57,13 @@ def link_check(
     hears: tuple[str, ...],
     says: tuple[str, ...],
     prefix: str = "",
-) -> Check:
+) -> DoctorCheck:
     """Return the check of a link from its name to its rights: the part subscribes to the topics
     that it ``hears``, and publishes on those where it ``says`` something. ``prefix`` tells the link
     from others.
     """
 
-    def run() -> list[Finding]:
+    def run() -> list[DoctorFinding]:
         try:
             return check_link(endpoint(), hears, says)
         except SettingsError as error:
@@ -71,7 +71,7 @@ def link_check(
                 return []  # The key cannot be read: the certificate's check says so.
             return [*[skipped("requires tls")] * 2, failed(str(error), "check broker_ca_file")]
 
-    return Check(
+    return DoctorCheck(
         tuple(prefix + layer for layer in LAYERS),
         run,
         NETWORK_SECONDS_MAX,
@@ -79,7 +79,9 @@ def link_check(
     )
 
 
-def check_link(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...]) -> list[Finding]:
+def check_link(
+    endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...]
+) -> list[DoctorFinding]:
     """Return what was found in each layer, up to the first that failed."""
     host, path, fault, dialer = endpoint.host, endpoint.websocket_path, None, Dialer()
     named = skipped("not needed: the proxy resolves the name")
@@ -112,7 +114,7 @@ def check_link(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...]
     return [*findings[: LAYERS.index(fault.layer)], failed(reason, advice)]
 
 
-def check_advertised(settings: BrokerSettings) -> Finding:
+def check_advertised(settings: BrokerSettings) -> DoctorFinding:
     """Say that the API answers, and which broker it advertises if the settings name another."""
     url, found = settings.control_url, f"{settings.control_url} answers"
     if url is None or settings.tls_ca_file is None:
@@ -137,7 +139,7 @@ def check_advertised(settings: BrokerSettings) -> Finding:
     return ok(found + f", and advertises the broker {told}, which this node follows" * has_moved)
 
 
-def _resolve(endpoint: Endpoint) -> Finding | None:
+def _resolve(endpoint: Endpoint) -> DoctorFinding | None:
     """Name a host's addresses; None: this machine knows none, but has a proxy."""
     try:
         found = socket.getaddrinfo(endpoint.host, None, type=socket.SOCK_STREAM)

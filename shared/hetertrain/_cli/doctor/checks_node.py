@@ -25,9 +25,9 @@ from hetertrain._cli.doctor.checks_link import NETWORK_SECONDS_MAX, check_advert
 from hetertrain._cli.doctor.run import (
     BUSY,
     SECONDS_MAX,
-    Check,
-    Finding,
-    Status,
+    CheckStatus,
+    DoctorCheck,
+    DoctorFinding,
     failed,
     ok,
     skipped,
@@ -48,7 +48,7 @@ CLOCK_SECONDS_MAX = 60.0
 REACH = f"check control_url, and that the network allows HTTPS; {BUSY}"
 
 
-def node_checks(settings: BrokerSettings, node: str, directory: Path) -> list[Check]:
+def node_checks(settings: BrokerSettings, node: str, directory: Path) -> list[DoctorCheck]:
     """Return the checks of a node's disk (its state is in ``directory``), clock and certificate,
     and, as the last, of the way to the control plane.
     """
@@ -56,14 +56,16 @@ def node_checks(settings: BrokerSettings, node: str, directory: Path) -> list[Ch
         "check the disk; an overloaded machine can cause this too, so try again when it is idle"
     )
     return [
-        Check(("disk",), lambda: [check_disk(directory)], SECONDS_MAX, broken),
-        Check(("clock",), lambda: [check_clock(settings)], NETWORK_SECONDS_MAX, REACH),
-        Check(("certificate",), lambda: [check_credentials(settings, node)], SECONDS_MAX, broken),
-        Check(("control",), lambda: [check_control(settings)], NETWORK_SECONDS_MAX, REACH),
+        DoctorCheck(("disk",), lambda: [check_disk(directory)], SECONDS_MAX, broken),
+        DoctorCheck(("clock",), lambda: [check_clock(settings)], NETWORK_SECONDS_MAX, REACH),
+        DoctorCheck(
+            ("certificate",), lambda: [check_credentials(settings, node)], SECONDS_MAX, broken
+        ),
+        DoctorCheck(("control",), lambda: [check_control(settings)], NETWORK_SECONDS_MAX, REACH),
     ]
 
 
-def check_disk(directory: Path) -> Finding:
+def check_disk(directory: Path) -> DoctorFinding:
     """Look whether state can be written, how much room there is, and which process uses it."""
     place = next(each for each in (directory, *directory.absolute().parents) if each.exists())
     try:
@@ -88,7 +90,7 @@ def check_disk(directory: Path) -> Finding:
     return ok(found + (f"; in use by process {owner}" if owner else "; not in use"))
 
 
-def check_clock(settings: BrokerSettings) -> Finding:
+def check_clock(settings: BrokerSettings) -> DoctorFinding:
     """Compare the clock with our certificate's beginning, and with the control plane's clock."""
     now = datetime.datetime.now(datetime.UTC)
     advice = "set the clock, for example with NTP: certificates and signatures depend on it"
@@ -126,7 +128,7 @@ def control_offset_seconds(url: str) -> float | None:
     return (began + time.time()) / 2 - (theirs + 0.5)
 
 
-def check_credentials(settings: BrokerSettings, node: str) -> Finding:
+def check_credentials(settings: BrokerSettings, node: str) -> DoctorFinding:
     """Check the node's certificate, and that its authority file holds only the fleet CA."""
     finding, file = check_certificate(settings, node), settings.authority_file
     if file is None or not (foreign := _foreign_certificates(Path(file))):
@@ -136,7 +138,7 @@ def check_credentials(settings: BrokerSettings, node: str) -> Finding:
         "unless you added that certificate, an impostor has answered the enrolment: revoke its "
         "enrolment token and this node, and enrol under a new name in an empty directory"
     )
-    if finding.status is Status.FAILED:
+    if finding.status is CheckStatus.FAILED:
         return failed(found, f"{advice}; otherwise {finding.advice}")
     return warning(found, advice)
 
@@ -160,7 +162,7 @@ def _foreign_certificates(file: Path) -> list[str]:
     return foreign + ["an unreadable entry"] * (text.count(b"-----BEGIN ") > 1 + len(others))
 
 
-def check_certificate(settings: BrokerSettings, node: str) -> Finding:
+def check_certificate(settings: BrokerSettings, node: str) -> DoctorFinding:
     """Look whether our certificate is good: key, dates, authority, name and role."""
     if settings.tls_certificate_file is None and settings.tls_key_file is None:
         return skipped("not used: tls_certificate_file is not set")
@@ -198,7 +200,7 @@ def check_certificate(settings: BrokerSettings, node: str) -> Finding:
     return ok(f"issued to {', '.join(names)}, for {days} more days, until {ends:%F}{where}")
 
 
-def _unreadable(error: CredentialError, again: str) -> Finding:
+def _unreadable(error: CredentialError, again: str) -> DoctorFinding:
     if isinstance(error, TpmError):
         return failed(error.reason, error.advice)
     return failed(str(error), f"check the file and its permissions, or {again}")
@@ -213,7 +215,7 @@ def _time_tpm(key_file: Path, certificate_file: Path) -> str:
     return f"; its key is in the TPM, which signs in {1000 * (time.monotonic() - began):.0f} ms"
 
 
-def check_control(settings: BrokerSettings) -> Finding:
+def check_control(settings: BrokerSettings) -> DoctorFinding:
     """Look whether the control plane answers, where our certificate is to be renewed."""
     url = settings.control_url
     if url is None:

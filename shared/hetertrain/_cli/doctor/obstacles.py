@@ -11,7 +11,7 @@ import sys
 from importlib import metadata
 from pathlib import Path
 
-from hetertrain._cli.doctor.run import Finding, ok, skipped, warning
+from hetertrain._cli.doctor.run import DoctorFinding, ok, skipped, warning
 from hetertrain._sandbox import seccomp
 from hetertrain_core.base import hardware
 
@@ -67,7 +67,7 @@ def torch_remedy() -> str:
     )
 
 
-def check_idle_cuda() -> Finding | None:
+def check_idle_cuda() -> DoctorFinding | None:
     """Warn of CUDA libraries on a machine without a GPU; None: there are none, or it has one."""
     if hardware.has_gpu():
         return None
@@ -98,7 +98,7 @@ def access_remedy(root: Path = hardware.ROOT) -> str:
     )
 
 
-def check_unit_devices(unit: str) -> Finding:
+def check_unit_devices(unit: str) -> DoctorFinding:
     """Check whether a systemd unit hides the GPU, which a probe from a shell cannot notice."""
     properties = "--property=LoadState,PrivateDevices,DevicePolicy,DeviceAllow"
     command = ["systemctl", "show", properties, unit]

@@ -46,7 +46,7 @@ BUSY = "an overloaded machine at either end can cause this too, so try again whe
 """Part of the advice wherever an answer did not come in time."""
 
 
-class Status(StrEnum):
+class CheckStatus(StrEnum):
     """What came out of a check."""
 
     OK = "ok"
@@ -56,42 +56,42 @@ class Status(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class DoctorFinding:
     """What was found in one layer."""
 
-    status: Status
+    status: CheckStatus
     found: str
     advice: str = ""
     """What to do, where it failed."""
 
 
-def ok(found: str) -> Finding:
+def ok(found: str) -> DoctorFinding:
     """Return that a layer is well."""
-    return Finding(Status.OK, found)
+    return DoctorFinding(CheckStatus.OK, found)
 
 
-def failed(found: str, advice: str) -> Finding:
+def failed(found: str, advice: str) -> DoctorFinding:
     """Return that a layer is not well, and what to do."""
-    return Finding(Status.FAILED, found, advice)
+    return DoctorFinding(CheckStatus.FAILED, found, advice)
 
 
-def warning(found: str, advice: str) -> Finding:
+def warning(found: str, advice: str) -> DoctorFinding:
     """Return that a layer works but is at risk, and what to do. It changes no exit code."""
-    return Finding(Status.WARNING, found, advice)
+    return DoctorFinding(CheckStatus.WARNING, found, advice)
 
 
-def skipped(reason: str) -> Finding:
+def skipped(reason: str) -> DoctorFinding:
     """Return that a layer is not used here."""
-    return Finding(Status.SKIPPED, reason)
+    return DoctorFinding(CheckStatus.SKIPPED, reason)
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
+class DoctorCheck:
     """A look at one layer, or at several that one attempt passes in their order."""
 
     layers: tuple[str, ...]
     """Each after the link that it is of where there are several: ``south tls``."""
-    run: Callable[[], Sequence[Finding]]
+    run: Callable[[], Sequence[DoctorFinding]]
     """Returns what it found, layer by layer, up to the first that failed."""
     seconds: float
     """How long it may take."""
@@ -99,26 +99,26 @@ class Check:
     """What to do where it takes longer."""
 
 
-def examine(checks: Sequence[Check]) -> dict[str, Finding]:
+def examine(checks: Sequence[DoctorCheck]) -> dict[str, DoctorFinding]:
     """Run all checks, and return what was found in each layer, in the order of the list."""
     began = time.monotonic()
     answers = [_start(check) for check in checks]
-    findings: dict[str, Finding] = {}
+    findings: dict[str, DoctorFinding] = {}
     for check, answer in zip(checks, answers, strict=True):
         try:
             found = answer.get(timeout=max(0.0, began + check.seconds - time.monotonic()))
         except queue.Empty:
             found = [failed(f"no answer in {check.seconds:g} s", check.silence)]
         findings |= zip(check.layers, found, strict=False)
-        blockers = [name for name, each in findings.items() if each.status is Status.FAILED]
+        blockers = [name for name, each in findings.items() if each.status is CheckStatus.FAILED]
         for layer in check.layers[len(found) :]:
             findings[layer] = skipped(f"requires {blockers[-1]}")
     return findings
 
 
-def _start(check: Check) -> queue.SimpleQueue[Sequence[Finding]]:
+def _start(check: DoctorCheck) -> queue.SimpleQueue[Sequence[DoctorFinding]]:
     """Run a check in a thread of its own; return where its findings arrive."""
-    answer: queue.SimpleQueue[Sequence[Finding]] = queue.SimpleQueue()
+    answer: queue.SimpleQueue[Sequence[DoctorFinding]] = queue.SimpleQueue()
 
     def run() -> None:
         try:
@@ -131,10 +131,10 @@ def _start(check: Check) -> queue.SimpleQueue[Sequence[Finding]]:
     return answer
 
 
-def exit_code(findings: dict[str, Finding]) -> int:
+def exit_code(findings: dict[str, DoctorFinding]) -> int:
     """Return 0, or the code of the first layer that failed."""
     for name, finding in findings.items():
-        if finding.status is Status.FAILED:
+        if finding.status is CheckStatus.FAILED:
             return EXIT_CODES[name.rpartition(" ")[2]]
     return 0
 
@@ -142,7 +142,7 @@ def exit_code(findings: dict[str, Finding]) -> int:
 def doctor_command(
     role: str,
     settings: Callable[[], type[config.Settings]],
-    checks: Callable[[Any], Sequence[Check]],
+    checks: Callable[[Any], Sequence[DoctorCheck]],
     shown_settings: tuple[str, ...] = (),
 ) -> Command:
     """Return the command that examines a node of a role; ``checks`` makes them of its settings, and
@@ -183,8 +183,8 @@ def doctor_command(
 def _examine_part(
     arguments: argparse.Namespace,
     settings_class: type[config.Settings],
-    make_checks: Callable[[Any], Sequence[Check]],
-) -> dict[str, Finding]:
+    make_checks: Callable[[Any], Sequence[DoctorCheck]],
+) -> dict[str, DoctorFinding]:
     try:
         flags = config.flags_of(arguments, settings_class)
         settings = config.load(settings_class, flags, arguments.config).settings
@@ -197,9 +197,9 @@ def _examine_part(
     return {"settings": ok("complete")} | examine(checks)
 
 
-def _print(role: str, findings: dict[str, Finding]) -> None:
-    colours = {Status.OK: "green", Status.FAILED: "red", Status.SKIPPED: "dim"}
-    colours[Status.WARNING] = "yellow"
+def _print(role: str, findings: dict[str, DoctorFinding]) -> None:
+    colours = {CheckStatus.OK: "green", CheckStatus.FAILED: "red", CheckStatus.SKIPPED: "dim"}
+    colours[CheckStatus.WARNING] = "yellow"
     rows = (
         (name, (each.status, colours[each.status]), each.found, each.advice)
         for name, each in findings.items()

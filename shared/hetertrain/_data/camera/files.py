@@ -13,7 +13,7 @@ from hetertrain._data.camera.clip import Clip, cause_of
 from hetertrain._data.camera.levels import PixelRange, checked_range
 from hetertrain._data.camera.tables import ImageTables
 from hetertrain._data.camera.timing import ImageTimes, TimeOf, given_time, with_remedy
-from hetertrain._data.logs.cache import Cache
+from hetertrain._data.logs.cache import LogCache
 from hetertrain._data.logs.folders import normalised, walk
 from hetertrain._data.logs.name_times import IMAGES, NamedTimes, times_in
 from hetertrain._data.logs.samples import ImageRows
@@ -51,7 +51,7 @@ class CameraFiles:
         """The folders that are linked or unreadable."""
         self._is_of_node, self._pixel_range = is_of_node, checked_range(pixel_range)
         self._pattern, self._time_of = f"*{camera.lower()}*", time_of
-        self._indexes = Cache(("frames", INDEX_FORMAT), (), is_of_node=is_of_node)
+        self._indexes = LogCache(("frames", INDEX_FORMAT), (), is_of_node=is_of_node)
 
     def add(
         self,

@@ -44,7 +44,7 @@ class _Topic:
     formats: dict[str, int] = field(default_factory=dict)
 
 
-def clips_of(path: Path, name: str, indexes: cache.Cache) -> list[Clip]:
+def clips_of(path: Path, name: str, indexes: cache.LogCache) -> list[Clip]:
     """Return a clip for each topic of compressed images; a file of signals alone has none.
 
     Raises:

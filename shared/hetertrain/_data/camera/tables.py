@@ -18,10 +18,10 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain._data.logs.cache import Cache, Decoded
+from hetertrain._data.logs.cache import Decoded, LogCache
 from hetertrain._data.logs.files import decode_log
 from hetertrain._data.logs.folders import common_length
-from hetertrain._data.logs.log import Selection, Signal
+from hetertrain._data.logs.log import Signal, SignalSelection
 from hetertrain._data.logs.name_times import STEP_SECONDS_MIN
 from hetertrain._data.logs.split import DATED_SECONDS
 from hetertrain._data.logs.tabular.table_images import is_image, split_path
@@ -30,7 +30,7 @@ from hetertrain._data.logs.trips import Trips, logs_of
 from hetertrain_core.base.errors import SettingsError, SignalError, TableError
 
 
-class Fit(NamedTuple):
+class FolderFit(NamedTuple):
     """How well a folder fits a column of images. Larger is better."""
 
     is_near: bool
@@ -53,7 +53,7 @@ class Listed:
     """Whether the table is one of the trips' logs."""
     is_dense: bool
     """Whether most of its rows name an image."""
-    fit: Fit
+    fit: FolderFit
     rows: dict[str, tuple[float, int]]
     """Each image's time and row. The time is NaN if rows contradict each other about it."""
     num_missing: int
@@ -90,7 +90,7 @@ class ImageTables:
         usual = next(iter(logs.values()), NO_OPTIONS)
         options = {p: o for p, o in (dict.fromkeys(paths, usual) | logs).items() if is_table(p)}
         caches = {
-            each: Cache(("images", repr(each)), list(options), is_of_node=is_of_node)
+            each: LogCache(("images", repr(each)), list(options), is_of_node=is_of_node)
             for each in set(options.values())
         }
         for path, own in options.items():
@@ -129,7 +129,7 @@ class ImageTables:
 
     def _best_folders(
         self, table: Path, column: str, written: str, names: Mapping[str, object]
-    ) -> list[tuple[Fit, Path]]:
+    ) -> list[tuple[FolderFit, Path]]:
         stated = Path(os.path.normpath(table.parent / written))
         fit = partial(_fit, table.parent.parts, stated.parts, tuple(written.split("/")))
         hints = column, table.name.partition(".")[0]
@@ -143,14 +143,14 @@ class ImageTables:
 Parts = tuple[str, ...]
 
 
-def _fit(home: Parts, stated: Parts, written: Parts, hints: Parts, folder: Parts) -> Fit:
+def _fit(home: Parts, stated: Parts, written: Parts, hints: Parts, folder: Parts) -> FolderFit:
     depth = common_length(home, folder)
     end = common_length(written[::-1], folder[::-1])
     words = len(_words(*hints, *home[depth:]) & _words(*folder[depth:]))
     is_named = not {*hints, *home[depth:]}.isdisjoint(folder[depth:])
     is_beside = depth >= len(home) - 1 and len(folder) - depth <= max(end, 1)
     is_near = folder == stated or depth == len(home) or is_beside or is_named
-    return Fit(is_near, folder == stated, depth, end, words, -len(folder))
+    return FolderFit(is_near, folder == stated, depth, end, words, -len(folder))
 
 
 def _words(*names: str) -> set[str]:
@@ -161,7 +161,7 @@ def _words(*names: str) -> set[str]:
 def _decode(options: TableOptions, path: Path) -> Decoded:
     """Return the names by column and written folder, and the time and row of each."""
     try:
-        columns = decode_log(path, Selection(table=options, wants_images=True)).signals
+        columns = decode_log(path, SignalSelection(table=options, wants_images=True)).signals
     except SignalError:
         columns = []
     except TableError:

@@ -61,7 +61,7 @@ Numbers = NDArray[np.int64]
 
 
 def clip_of(
-    path: Path, name: str, time: float | NDArray[np.float64] | None, indexes: cache.Cache
+    path: Path, name: str, time: float | NDArray[np.float64] | None, indexes: cache.LogCache
 ) -> Clip:
     """Index a video.
 

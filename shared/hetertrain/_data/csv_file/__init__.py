@@ -21,7 +21,7 @@ from typing import BinaryIO
 
 from hetertrain._data.csv_file.body import (
     SAMPLE_ROWS,
-    Body,
+    CsvBody,
     Record,
     are_all_kept,
     check_width,
@@ -29,16 +29,16 @@ from hetertrain._data.csv_file.body import (
 )
 from hetertrain._data.csv_file.cells import Mark, kind_of, with_decimal_point
 from hetertrain._data.csv_file.content import (
-    Content,
+    FileText,
     PlainFile,
     check_lines,
     not_text,
     plain_file,
     read_content,
 )
-from hetertrain._data.csv_file.header import Header, Typed, header_in, rows_below_header
+from hetertrain._data.csv_file.header import HeaderRow, Typed, header_in, rows_below_header
 from hetertrain._data.csv_file.shifts import Shifts
-from hetertrain._data.csv_file.survey import Survey
+from hetertrain._data.csv_file.survey import ColumnSurvey
 from hetertrain_core.base.errors import TableError
 
 SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
@@ -68,7 +68,7 @@ class CsvFile:
         bytes_max: int | None = None,
         *,
         is_streamed: bool = False,
-        content: Content | None = None,
+        content: FileText | None = None,
         keeps_numbers: bool = False,
         header_line: int | None = None,
         trailing_separator: bool = False,
@@ -76,7 +76,7 @@ class CsvFile:
         self._path, self._keeps_numbers = path, keeps_numbers
         self._trailing_separator = trailing_separator
         plain = plain_file(path) if is_streamed else None
-        self.content: Content | PlainFile = content or plain or read_content(path, bytes_max)
+        self.content: FileText | PlainFile = content or plain or read_content(path, bytes_max)
         check_lines(path, self.content)
         csv.field_size_limit(max(csv.field_size_limit(), min(len(self.content), 2**31 - 1)))
         self._samples: dict[tuple[str, int], list[Record]] = {}
@@ -116,10 +116,12 @@ class CsvFile:
             yield line, cells
         self.rows_skipped = body.rows_skipped
 
-    def survey(self, decimal: Mark | None, rows: Iterable[Record] | None = None) -> Survey:
+    def survey(self, decimal: Mark | None, rows: Iterable[Record] | None = None) -> ColumnSurvey:
         """Survey the ``rows``; a caller that already holds them passes them."""
         rows = self.rows() if rows is None else rows
-        return Survey.of_rows(rows, len(self.columns), decimal, self.separator, self.comma_columns)
+        return ColumnSurvey.of_rows(
+            rows, len(self.columns), decimal, self.separator, self.comma_columns
+        )
 
     def may_have_summaries(self, decimal: Mark | None) -> bool:
         """Tell by the first and the last rows whether a survey is worth its pass over the file."""
@@ -130,7 +132,9 @@ class CsvFile:
                 last = b"".join(tail.splitlines(keepends=True)[1:][-SAMPLE_ROWS // 4 :])
                 rows = rows + list(self._body(last) if last else ())
         rows = rows[len(self.rows_below_header) :]
-        return Survey.of_rows(rows, len(self.columns), decimal, self.separator).has_unusual_end
+        return ColumnSurvey.of_rows(
+            rows, len(self.columns), decimal, self.separator
+        ).has_unusual_end
 
     @cached_property
     def first_rows(self) -> list[Record]:
@@ -141,7 +145,7 @@ class CsvFile:
     def _short_rows(self) -> list[Record]:
         """All rows of a short and flawless file, which the search for its header has parsed."""
         sample, content = self._samples.get((self.separator, 0), []), self.content
-        if not isinstance(content, Content) or not 1 < len(sample) < SAMPLE_ROWS:
+        if not isinstance(content, FileText) or not 1 < len(sample) < SAMPLE_ROWS:
             return []
         if content.has(b'"') or content.has(b"\0") or not content.utf8.endswith(b"\n"):
             return []
@@ -221,7 +225,7 @@ class CsvFile:
                 break
         return records
 
-    def _find_header(self, given: int | None) -> Header:
+    def _find_header(self, given: int | None) -> HeaderRow:
         first = _lines(self.content.open()).readline()
         if "\0" in first.rstrip("\0"):
             raise not_text(self._path)
@@ -240,7 +244,7 @@ class CsvFile:
         if not headers:  # One column, or rows that fit no header: reading them says which.
             separator = max(samples, key=lambda each: len(samples[each][0][1]))
             line, cells = samples[separator][0]
-            return Header(separator, line, cells[: width_of(cells)])
+            return HeaderRow(separator, line, cells[: width_of(cells)])
         if len(headers) > 1 and headers[0].rank == headers[1].rank:
             both = " or by ".join(SEPARATORS[header.separator] for header in headers[:2])
             fix = "name the separator in a first line such as sep=;"
@@ -248,7 +252,7 @@ class CsvFile:
         self._samples = {(headers[0].separator, after): samples[headers[0].separator]}
         return headers[0]
 
-    def _body(self, utf8: bytes | None = None) -> Body:
+    def _body(self, utf8: bytes | None = None) -> CsvBody:
         """Return the rows below the header, or those of a part of the file."""
         header, whole = self._header, self.content
         lines = (
@@ -256,7 +260,7 @@ class CsvFile:
         )
         is_cut = len(whole) % BLOCK_BYTES == 0
         shifts = self._shifts
-        return Body(
+        return CsvBody(
             self._path, lines, header.separator, (header.line, header.cells), is_cut, shifts
         )
 

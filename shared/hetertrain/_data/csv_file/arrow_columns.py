@@ -11,7 +11,14 @@ import pyarrow as pa
 from pyarrow import compute
 
 from hetertrain._data.csv_file.cells import MISSING, POINT_NUMBER, Mark
-from hetertrain._data.csv_file.column import Coded, CodedColumn, Column, Floats, Positions, Rule
+from hetertrain._data.csv_file.column import (
+    CodedCells,
+    CodedColumn,
+    CsvColumn,
+    Floats,
+    Positions,
+    Rule,
+)
 from hetertrain._data.csv_file.numbers import marks_shown
 
 _SAMPLE_CELLS = 200
@@ -21,7 +28,7 @@ _NO_DECIMALS = re.compile(r",(?:[\neE]|$)")
 _PLAIN = f"^{POINT_NUMBER.pattern}$"
 
 
-class ArrowColumn(Column):
+class ArrowColumn(CsvColumn):
     """A column of text without line breaks, from a ``pyarrow.ChunkedArray``."""
 
     def __init__(self, stored: Any) -> None:
@@ -37,8 +44,8 @@ class ArrowColumn(Column):
     def size_bytes(self) -> int:
         return int(self.stored.get_total_buffer_size())
 
-    def coded(self) -> Coded:
-        return Coded.of_arrow(self.stored)
+    def coded(self) -> CodedCells:
+        return CodedCells.of_arrow(self.stored)
 
     def words(self) -> str:
         return self.text()
@@ -62,7 +69,7 @@ class NumberColumn(ArrowColumn):
         point: the decimal mark of the plain cells.
     """
 
-    def __init__(self, stored: Any, plain: Floats, others: Coded, point: Mark) -> None:
+    def __init__(self, stored: Any, plain: Floats, others: CodedCells, point: Mark) -> None:
         super().__init__(stored)
         self._plain, self._others, self._point = plain, others, point
 
@@ -70,7 +77,7 @@ class NumberColumn(ArrowColumn):
     def size_bytes(self) -> int:
         return super().size_bytes + self._plain.nbytes + self._others.size_bytes
 
-    def others(self) -> tuple[Positions, Coded]:
+    def others(self) -> tuple[Positions, CodedCells]:
         has_any = len(self._others.codes)
         return np.flatnonzero(np.isnan(self._plain) if has_any else ()), self._others
 
@@ -160,13 +167,17 @@ class Builder:
             return _where(compute.invert(is_gap), cells).cast(pa.float64())
         return _where(compute.match_substring_regex(cells, _PLAIN), cells).cast(pa.float64())
 
-    def finish(self) -> Column:
+    def finish(self) -> CsvColumn:
         """Return the column."""
         stored, self._chunks = pa.chunked_array(self._chunks), []
         if not self._is_numeric:
-            return CodedColumn(Coded.of_arrow(stored)) if self._has_labels else ArrowColumn(stored)
+            return (
+                CodedColumn(CodedCells.of_arrow(stored))
+                if self._has_labels
+                else ArrowColumn(stored)
+            )
         self._plain.resize(self._count, refcheck=False)
-        others = Coded.of_arrow(pa.chunked_array(self._others, pa.string()))
+        others = CodedCells.of_arrow(pa.chunked_array(self._others, pa.string()))
         return NumberColumn(stored, self._plain, others, self._point)
 
 

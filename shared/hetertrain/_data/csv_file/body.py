@@ -35,7 +35,7 @@ Record = tuple[int, list[str]]
 """A row's last line number, and its cells."""
 
 
-class Body:
+class CsvBody:
     """One pass over ``lines``, which yields rows with one cell per column.
 
     ``is_cut``: a last row without a line end is unfinished, however it looks.
@@ -174,7 +174,7 @@ def repeats_header(cells: list[str], header: list[str]) -> bool:
 
 
 def are_all_kept(rows: list[list[str]], header: list[str]) -> bool:
-    """Tell whether ``Body`` surely yields these rows as they are, if they are whole lines."""
+    """Tell whether ``CsvBody`` surely yields these rows as they are, if they are whole lines."""
     if set(map(len, rows)) != {len(header)}:
         return False
     firsts = [cells[0] for cells in rows]

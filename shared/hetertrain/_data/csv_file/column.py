@@ -29,20 +29,20 @@ Rule = Callable[[str], float]
 
 
 @dataclass(frozen=True, slots=True)
-class Coded:
+class CodedCells:
     """Some cells: the distinct ones, and which of them each place has."""
 
     distinct: Sequence[str]
     codes: NDArray[np.integer[Any]]
 
     @classmethod
-    def of(cls, cells: Sequence[str]) -> Coded:
+    def of(cls, cells: Sequence[str]) -> CodedCells:
         """Find the distinct ones among cells."""
         places = {cell: place for place, cell in enumerate(dict.fromkeys(cells))}
         return cls(list(places), np.fromiter(map(places.__getitem__, cells), np.int32, len(cells)))
 
     @classmethod
-    def of_arrow(cls, cells: Any) -> Coded:
+    def of_arrow(cls, cells: Any) -> CodedCells:
         """Convert a ``pyarrow.ChunkedArray`` of text. A null becomes an empty text."""
         coded = (cells.fill_null("") if cells.null_count else cells).dictionary_encode()
         coded = coded.combine_chunks()
@@ -59,7 +59,7 @@ class Coded:
         return self.codes.nbytes + sum(map(len, self.distinct)) + _STRING_BYTES * len(self.distinct)
 
 
-class Column(ABC):
+class CsvColumn(ABC):
     """What a survey and ``read_columns`` ask of a column, however it is stored."""
 
     @abstractmethod
@@ -78,11 +78,11 @@ class Column(ABC):
         """Return ``cells``, in which a number that the file stores as one stays a number."""
         return self.cells(start, stop)
 
-    def coded(self) -> Coded:
+    def coded(self) -> CodedCells:
         """Return all cells."""
-        return Coded.of(self.cells())
+        return CodedCells.of(self.cells())
 
-    def others(self) -> tuple[Positions, Coded]:
+    def others(self) -> tuple[Positions, CodedCells]:
         """Return the rows and the cells that are not known to be plain."""
         return np.arange(len(self)), self.coded()
 
@@ -107,7 +107,7 @@ class Column(ABC):
         return self.coded().map(rule, float)
 
 
-class TextColumn(Column):
+class TextColumn(CsvColumn):
     """A column of a CSV file as one text, which takes about as much memory as it does on disk."""
 
     def __init__(self, text: str, count: int) -> None:
@@ -146,10 +146,10 @@ class TextColumn(Column):
         return self.text.replace("\0", " ")
 
 
-class CodedColumn(Column):
+class CodedColumn(CsvColumn):
     """A column of labels, each of which is held once."""
 
-    def __init__(self, coded: Coded) -> None:
+    def __init__(self, coded: CodedCells) -> None:
         self._coded = coded
 
     def __len__(self) -> int:
@@ -162,7 +162,7 @@ class CodedColumn(Column):
     def size_bytes(self) -> int:
         return self._coded.size_bytes
 
-    def coded(self) -> Coded:
+    def coded(self) -> CodedCells:
         return self._coded
 
     def words(self) -> str:

@@ -62,7 +62,7 @@ _UNDECODED_LINE = re.compile(r"(?<![^\r\n\0])[^\r\n\0\udc80-\udcff]*[\udc80-\udc
 
 
 @dataclass(frozen=True, slots=True)
-class Content:
+class FileText:
     """A file's text."""
 
     utf8: bytes
@@ -92,7 +92,7 @@ class Content:
 
 @dataclass(frozen=True, slots=True)
 class PlainFile:
-    """In place of ``Content``: a file of UTF-8 without a NUL, up to the size at which it was
+    """In place of ``FileText``: a file of UTF-8 without a NUL, up to the size at which it was
     checked. It is read from the disk as needed.
     """
 
@@ -106,22 +106,22 @@ class PlainFile:
 
     @property
     def has_mark(self) -> bool:
-        """As in ``Content``."""
+        """As in ``FileText``."""
         return self.start > 0
 
     def __len__(self) -> int:
         return self.end - self.start
 
     def open(self, start: int = 0) -> BinaryIO:
-        """As in ``Content``; reading raises ``OSError`` as ``check`` does."""
+        """As in ``FileText``; reading raises ``OSError`` as ``check`` does."""
         return io.BufferedReader(_Range(self, self.start + start), _CHUNK_BYTES)
 
     def has(self, byte: bytes, _end: int | None = None) -> bool:
-        """As in ``Content``, but only for a comma or a NUL."""
+        """As in ``FileText``, but only for a comma or a NUL."""
         return byte == b"," and self.has_comma
 
     def may_have(self, _character: str) -> bool:
-        """As in ``Content``; finding out would cost a pass over the file."""
+        """As in ``FileText``; finding out would cost a pass over the file."""
         return True
 
     def check(self) -> None:
@@ -168,7 +168,7 @@ def plain_file(path: Path) -> PlainFile | None:
     return None
 
 
-def read_content(path: Path, bytes_max: int | None) -> Content:
+def read_content(path: Path, bytes_max: int | None) -> FileText:
     """Read a file that may still be written, or was cut short by a power failure.
 
     Raises:
@@ -188,10 +188,10 @@ def read_content(path: Path, bytes_max: int | None) -> Content:
         if "\0" in text and _BINARY.search(text):
             raise not_text(path)
         utf8 = text.encode()
-    return Content(utf8 + b"\0" * is_cut, encoding, data.startswith(codecs.BOM_UTF8))
+    return FileText(utf8 + b"\0" * is_cut, encoding, data.startswith(codecs.BOM_UTF8))
 
 
-def check_lines(path: Path, content: Content | PlainFile) -> None:
+def check_lines(path: Path, content: FileText | PlainFile) -> None:
     """Raise ``TableError`` if a line is too long. This reads little of a file with short ones."""
     start = 0
     while (stop := start + LINE_BYTES_MAX + 1) <= len(content):

@@ -22,7 +22,7 @@ _ALSO_WORDS = ("n", "min")
 
 
 @dataclass(frozen=True, slots=True)
-class Header:
+class HeaderRow:
     """A row that may name the columns, if the file has this separator."""
 
     separator: str
@@ -88,7 +88,7 @@ def states_unit(cell: str) -> bool:
     return is_unit(unit := unit_in(cell)) and unit.lower() not in _ALSO_WORDS
 
 
-def header_in(separator: str, sample: list[Record], *, is_first: bool = False) -> Header | None:
+def header_in(separator: str, sample: list[Record], *, is_first: bool = False) -> HeaderRow | None:
     """Return the first row below the metadata that is as wide as most.
 
     The result is None if this separator gives no table. ``is_first``: only the first row is tried.
@@ -108,7 +108,7 @@ def header_in(separator: str, sample: list[Record], *, is_first: bool = False) -
             # Below other rows, it may be data that is wider than the real header.
             if index and (has_number or fitting <= max(1, (len(sample) - index) / 2)):
                 return None
-            return Header(separator, line, cells[:width], len(sample) - index - fitting)
+            return HeaderRow(separator, line, cells[:width], len(sample) - index - fitting)
     return None
 
 

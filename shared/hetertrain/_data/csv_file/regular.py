@@ -1,7 +1,7 @@
 """Parses a regular CSV file with pyarrow, for logs and for ``read_columns``.
 
-A file is *regular* if ``Body`` would skip none of its rows but empty ones and a cut last one, and
-each row is one line with one cell for each column. All other files are left to ``Body``.
+A file is *regular* if ``CsvBody`` would skip none of its rows but empty ones and a cut last one,
+and each row is one line with one cell for each column. All other files are left to ``CsvBody``.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from pyarrow import compute, csv
 from hetertrain._data.csv_file import CsvFile
 from hetertrain._data.csv_file.arrow_columns import Builder, NumberColumn
 from hetertrain._data.csv_file.cells import Mark, kind_of
-from hetertrain._data.csv_file.column import Column, Positions
+from hetertrain._data.csv_file.column import CsvColumn, Positions
 from hetertrain._data.csv_file.cuts import PATTERN_ROWS, looks_joined
-from hetertrain._data.csv_file.survey import Survey
+from hetertrain._data.csv_file.survey import ColumnSurvey
 from hetertrain_core.base.errors import TableError
 
 _BLOCK_BYTES, _BLOCK_BYTES_PER_COLUMN = 1 << 20, 1 << 15
@@ -64,7 +64,7 @@ class _IrregularError(Exception):
     """The file needs the parser in Python."""
 
 
-def read_regular(file: CsvFile, decimal: Mark | None) -> Survey | None:
+def read_regular(file: CsvFile, decimal: Mark | None) -> ColumnSurvey | None:
     """Survey the rows that ``file.rows`` yields, and set its ``rows_skipped``.
 
     The result is None if the file may not be regular.
@@ -97,7 +97,9 @@ def read_regular(file: CsvFile, decimal: Mark | None) -> Survey | None:
         columns = [builder.finish() for builder in builders]
         _check_joins(pa.chunked_array(first_cells), columns[0], is_cut=bool(file.rows_skipped))
         commas = _comma_columns(file, columns) if may_have_commas and not decimal else []
-        return Survey(columns, np.concatenate(lines), decimal, file.separator, rewritten=commas)
+        return ColumnSurvey(
+            columns, np.concatenate(lines), decimal, file.separator, rewritten=commas
+        )
     return None
 
 
@@ -150,7 +152,7 @@ def _data_rows(table: Any, header: list[str]) -> Positions:
     return np.delete(rows, empty)
 
 
-def _check_joins(cells: Any, column: Column, *, is_cut: bool) -> None:
+def _check_joins(cells: Any, column: CsvColumn, *, is_cut: bool) -> None:
     """Put the few first cells to ``looks_joined`` whose lengths leave that possible."""
     lengths = compute.utf8_length(cells).to_numpy()
     rows = np.flatnonzero(lengths[PATTERN_ROWS:] > lengths[PATTERN_ROWS - 1 : -1]) + PATTERN_ROWS
@@ -173,7 +175,7 @@ def _check_joins(cells: Any, column: Column, *, is_cut: bool) -> None:
             raise _IrregularError
 
 
-def _comma_columns(file: CsvFile, columns: list[Column]) -> list[int]:
+def _comma_columns(file: CsvFile, columns: list[CsvColumn]) -> list[int]:
     """Return ``CsvFile.comma_columns`` of a file that has only one decimal mark."""
     kinds = [
         {kind_of(cell.strip().removesuffix("-")) for cell in set(text.split("\n"))}

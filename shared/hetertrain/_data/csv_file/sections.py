@@ -11,7 +11,7 @@ from itertools import islice, pairwise
 from hetertrain._data.csv_file import CsvFile
 from hetertrain._data.csv_file.body import width_of
 from hetertrain._data.csv_file.cells import is_units_row
-from hetertrain._data.csv_file.content import EXPANDED_BYTES_FREE, Content
+from hetertrain._data.csv_file.content import EXPANDED_BYTES_FREE, FileText
 from hetertrain_core.base.errors import LogError
 
 _GROWTH_MAX = 8
@@ -19,7 +19,7 @@ Names = tuple[tuple[str, int], ...]
 """A header's names, each with a number that tells equal ones apart."""
 
 
-def join_sections(file: CsvFile, lines_max: int | None = None) -> tuple[Content, int] | None:
+def join_sections(file: CsvFile, lines_max: int | None = None) -> tuple[FileText, int] | None:
     """Return one table with the columns of all sections, and the number of rows left out.
 
     The result is None unless the header changes within ``lines_max`` lines.
@@ -46,7 +46,7 @@ def join_sections(file: CsvFile, lines_max: int | None = None) -> tuple[Content,
                 num_skipped += 1
         if text.tell() > max(EXPANDED_BYTES_FREE, _GROWTH_MAX * len(file.content)):
             raise LogError("its columns change too much: split it at its headers")
-    return Content(text.getvalue().encode(), "utf-8-sig", False), num_skipped
+    return FileText(text.getvalue().encode(), "utf-8-sig", False), num_skipped
 
 
 def _headers(file: CsvFile, lines_max: int | None) -> dict[int, Names]:
@@ -57,7 +57,7 @@ def _headers(file: CsvFile, lines_max: int | None) -> dict[int, Names]:
     found, first = {}, file.columns[0]
     if not first or not is_units_row([first]):
         return {}
-    if isinstance(file.content, Content) and file.content.utf8.count(first.encode()) < 2:
+    if isinstance(file.content, FileText) and file.content.utf8.count(first.encode()) < 2:
         return {}
     for number, (line, below) in enumerate(pairwise(islice(_lines(file), lines_max))):
         if first in line and (cells := _cells(file, line))[0] == first:

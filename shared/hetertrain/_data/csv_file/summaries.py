@@ -25,7 +25,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain._data.csv_file.cells import Mark, is_blank, split_quantity
-from hetertrain._data.csv_file.column import Column, Floats
+from hetertrain._data.csv_file.column import CsvColumn, Floats
 from hetertrain._data.csv_file.numbers import number_in_column
 from hetertrain._data.csv_file.subtotals import begins_with_sum, groups_of
 from hetertrain._data.csv_file.summary_words import Label, labels_in
@@ -57,7 +57,7 @@ _DIGITS = re.compile(r"\d+")
 class Summaries:
     """The summary rows of a table that has at least one row."""
 
-    def __init__(self, columns: Sequence[Column], marks: Sequence[Mark | None]) -> None:
+    def __init__(self, columns: Sequence[CsvColumn], marks: Sequence[Mark | None]) -> None:
         self._columns, self._marks = columns, marks
         self._count = len(columns[0])
         self._split: dict[int, list[str]] = {}

@@ -11,7 +11,7 @@ from typing import Literal
 import numpy as np
 
 from hetertrain._data.csv_file.cells import Mark
-from hetertrain._data.csv_file.column import Column, Positions, TextColumn
+from hetertrain._data.csv_file.column import CsvColumn, Positions, TextColumn
 from hetertrain._data.csv_file.numbers import mark_of, marks_shown
 from hetertrain._data.csv_file.summaries import Summaries
 from hetertrain_core.base.errors import TableError
@@ -20,7 +20,7 @@ _BATCH_ROWS = 4096
 Choice = Literal["skip", "keep"] | None
 
 
-class Survey:
+class ColumnSurvey:
     """A table's columns, and what they show.
 
     Args:
@@ -34,7 +34,7 @@ class Survey:
 
     def __init__(
         self,
-        columns: Sequence[Column],
+        columns: Sequence[CsvColumn],
         lines: Positions,
         decimal: Mark | None,
         separator: str = ",",
@@ -59,7 +59,7 @@ class Survey:
         decimal: Mark | None,
         separator: str,
         rewritten: Collection[int] = (),
-    ) -> Survey:
+    ) -> ColumnSurvey:
         """Make one pass over rows, each with its line's number. It holds about the file's size."""
         lines, parts, rows = array("q"), [list[str]() for _ in range(width)], iter(rows)
         while batch := list(islice(rows, _BATCH_ROWS)):

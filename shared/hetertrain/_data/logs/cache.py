@@ -47,7 +47,7 @@ Decoded = tuple[dict[str, Any], Rows]
 _in_use: weakref.WeakValueDictionary[tuple[Path, str], Content] = weakref.WeakValueDictionary()
 
 
-class Cache:
+class LogCache:
     """The entries of one request. Without room or permission, rows stay in memory."""
 
     def __init__(self, request: object, sources: Sequence[Path], *, is_of_node: bool) -> None:
@@ -124,7 +124,7 @@ class Cache:
 
 
 def stamp_of(source: Path) -> str:
-    """Return a text that changes with a file; raises ``OSError`` as ``Cache.get`` does."""
+    """Return a text that changes with a file; raises ``OSError`` as ``LogCache.get`` does."""
     os.close(os.open(source, os.O_RDONLY | os.O_NONBLOCK))  # No entry replaces that right.
     found = source.stat()
     return f"{found.st_size} {found.st_mtime_ns} {found.st_ino}"

@@ -44,7 +44,7 @@ _NAME = re.compile(
 _COUNTERS = re.compile(r"[\dA-F]{6,}|[\da-f]{8,}|[\d\W_]")
 
 
-class Part(NamedTuple):
+class DrivePart(NamedTuple):
     """The samples of one file between two long pauses or jumps back. Times are in seconds."""
 
     began: float
@@ -64,7 +64,7 @@ class _Link:
     """A part in the chain of its drive."""
 
     name: str
-    part: Part
+    part: DrivePart
     key: str
     place: int
     """Its position in the order of the names."""
@@ -72,7 +72,7 @@ class _Link:
     after: _Link | None = None
 
 
-def drive_keys(parts: Sequence[tuple[str, Part]]) -> list[str]:
+def drive_keys(parts: Sequence[tuple[str, DrivePart]]) -> list[str]:
     """Return the key of each part, which comes with its file's path within the folder."""
     own = _links(parts)
     links = sorted(set(own), key=lambda each: each.place)
@@ -98,7 +98,7 @@ def _firsts(drives: list[list[_Link]]) -> dict[_Link, _Link]:
     return firsts
 
 
-def _links(parts: Sequence[tuple[str, Part]]) -> list[_Link]:
+def _links(parts: Sequence[tuple[str, DrivePart]]) -> list[_Link]:
     """Return each part's link. The parts of one recording share one."""
     names = {name for name, _ in parts}
     links: dict[str | int, _Link] = {}

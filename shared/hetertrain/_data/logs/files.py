@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal
 from hetertrain._data.logs.cache_files import temporary_folder
 from hetertrain._data.logs.folders import walk
 from hetertrain._data.logs.formats.text_lines import blocks_of
-from hetertrain._data.logs.log import Log, Selection, check_size
+from hetertrain._data.logs.log import Log, SignalSelection, check_size
 from hetertrain._data.logs.tabular.table_options import TableOptions
 from hetertrain._data.skipped import Skipped
 from hetertrain_core.base.errors import HetertrainError, LogError, SettingsError, install_advice
@@ -111,11 +111,11 @@ def read_log(
         time_column, time_unit, time_format, source_column, decimal, header_line, trailing_separator
     )
     table.check_effect([path])
-    selection = Selection(None if names is None else frozenset(names), dbc_paths(dbc), table)
+    selection = SignalSelection(None if names is None else frozenset(names), dbc_paths(dbc), table)
     return decode_log(path, selection)
 
 
-def decode_log(path: Path, selection: Selection) -> Log:
+def decode_log(path: Path, selection: SignalSelection) -> Log:
     """Decode a file with the reader of its format, and raise the errors of ``read_log``."""
     with _typed_errors(path):
         if path.suffix.lower() == ".vbo":

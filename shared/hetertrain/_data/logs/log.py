@@ -75,7 +75,7 @@ class Signal:
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class SignalSelection:
     """What a format is asked to decode."""
 
     names: frozenset[str] | None = None

@@ -1,4 +1,4 @@
-"""Draws a ``Survey``: a small chart for each signal, over the files one after the other."""
+"""Draws a ``LogSurvey``: a small chart for each signal, over the files one after the other."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 from matplotlib.figure import Figure
 
-from hetertrain._data.logs.survey import Survey
+from hetertrain._data.logs.survey import LogSurvey
 from hetertrain_core.base.text import printable
 
 MARK = "hetertrain data show"
@@ -25,7 +25,7 @@ def is_plot(path: Path) -> bool:
         return MARK.encode() in file.read(1024)
 
 
-def draw(survey: Survey, title: str, path: Path) -> None:
+def draw(survey: LogSurvey, title: str, path: Path) -> None:
     """Write a PNG file, or raise ``OSError``. The survey must have plotted signals."""
     count = len(survey.plotted)
     columns = 1 if count <= 6 else 2 if count <= 16 else 3

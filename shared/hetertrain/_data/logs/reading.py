@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
-from hetertrain._data.logs.cache import Cache
+from hetertrain._data.logs.cache import LogCache
 from hetertrain._data.logs.drives import drive_keys
 from hetertrain._data.logs.file_names import log_files
 from hetertrain._data.logs.files import OTHER_FORMATS, Paths, dbc_paths, find_logs
 from hetertrain._data.logs.log import Samples
-from hetertrain._data.logs.request import Request, Result, decoded
-from hetertrain._data.logs.rival_files import Coverage, rivals
+from hetertrain._data.logs.request import CachedResult, TripsRequest, decoded
+from hetertrain._data.logs.rival_files import FileSpan, rivals
 from hetertrain._data.logs.samples import LogSamples
 from hetertrain._data.logs.split import DATED_SECONDS
 from hetertrain._data.logs.tabular.table_options import TableOptions
@@ -101,14 +101,14 @@ def read_trips(
     table = TableOptions.of(
         time_column, time_unit, time_format, source_column, decimal, header_line, trailing_separator
     )
-    request = Request.of(signals, rate, dbc_paths(dbc), hold_seconds, offsets or {}, table)
+    request = TripsRequest.of(signals, rate, dbc_paths(dbc), hold_seconds, offsets or {}, table)
     request = request.with_stored_units(stored_units or {})
     left_out: list[Skipped] = []
     files = _files(source, left_out.append)
     if files and isinstance(source, Path | str):  # In a fleet, only some nodes may have tables.
         table.check_effect(files)
     identity, is_of_node = request.identity(), not isinstance(source, Path | str)
-    cache = Cache(identity, list(files), is_of_node=is_of_node)
+    cache = LogCache(identity, list(files), is_of_node=is_of_node)
     results = decoded(request, cache, log_files(files, request.names))
     skipped = [each.skipped for each in results]
     usable = [each for each in results if each.facts["stretches"]]
@@ -168,11 +168,11 @@ def _merge_units(units: list[str], found: list[str], names: tuple[str, ...], pat
 
 
 def _check_rivals(
-    results: list[Result], trips: Mapping[Path, list[Trip]], names: tuple[str, ...]
+    results: list[CachedResult], trips: Mapping[Path, list[Trip]], names: tuple[str, ...]
 ) -> None:
     """Refuse a name that means different signals in different files."""
 
-    def coverage(result: Result) -> Coverage:
+    def coverage(result: CachedResult) -> FileSpan:
         parts, own = result.parts, trips[result.file.path]
         began = min(each.clock_start + each.began for each in parts)
         ended = max(each.clock_start + each.ended for each in parts)
@@ -183,7 +183,7 @@ def _check_rivals(
             order = np.argsort(times, kind="stable")
             return times[order], np.concatenate([each[name] for each in own], dtype="f8")[order]
 
-        return Coverage(result.file.name, began, ended, parts[0].period, samples)
+        return FileSpan(result.file.name, began, ended, parts[0].period, samples)
 
     name, qualifiers = rivals(list(map(coverage, results)), names)
     if qualifiers:

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hetertrain._data.logs.cache import Cache, Decoded, stamp_of
-from hetertrain._data.logs.drives import Part
+from hetertrain._data.logs.cache import Decoded, LogCache, stamp_of
+from hetertrain._data.logs.drives import DrivePart
 from hetertrain._data.logs.file_names import LogFile, by_drive, joined, read_qualified
 from hetertrain._data.logs.files import read_log
 from hetertrain._data.logs.formats.mcap_stamps import as_logged
@@ -20,7 +20,7 @@ from hetertrain._data.logs.log import Log, Rows, Signal
 from hetertrain._data.logs.name_units import stored_unit
 from hetertrain._data.logs.precision import precision_warnings
 from hetertrain._data.logs.resampling import VALUES_MAX, parts_of, resample
-from hetertrain._data.logs.samples import LogSamples, Reach, TripSamples, encoded, reaches
+from hetertrain._data.logs.samples import LogSamples, SampleSpan, TripSamples, encoded, reaches
 from hetertrain._data.logs.tabular.table_options import TableOptions
 from hetertrain._data.logs.trips import Trip
 from hetertrain._data.signals.units import conversion
@@ -30,7 +30,7 @@ from hetertrain_core.protocol.signals.names import SIGNALS_MAX
 from hetertrain_core.protocol.signals.timing import PAUSE_SECONDS, RATE_MAX, RATE_MIN
 
 
-class Result(NamedTuple):
+class CachedResult(NamedTuple):
     """The cache's entry for a file, or for several that are read as one log."""
 
     file: LogFile
@@ -38,9 +38,9 @@ class Result(NamedTuple):
     rows: Rows
 
     @property
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[DrivePart]:
         """Its parts for the split."""
-        return [Part(*each) for each in self.facts.get("parts", ())]
+        return [DrivePart(*each) for each in self.facts.get("parts", ())]
 
     @property
     def skipped(self) -> Skipped:
@@ -50,15 +50,15 @@ class Result(NamedTuple):
         return replace(said, is_ambiguous=self.facts.get("is_ambiguous", False))
 
 
-def decoded(request: Request, cache: Cache, files: list[LogFile]) -> list[Result]:
+def decoded(request: TripsRequest, cache: LogCache, files: list[LogFile]) -> list[CachedResult]:
     """Decode the files, and fill the request's ``groups``. Other sensors' files are no loss."""
 
-    def decode(group: list[LogFile]) -> Result:
+    def decode(group: list[LogFile]) -> CachedResult:
         request.groups[path := group[0].path] = group
         try:
-            return Result(group[0], *cache.get(path, request.decode, request.context(path)))
+            return CachedResult(group[0], *cache.get(path, request.decode, request.context(path)))
         except OSError as error:
-            return Result(group[0], *_failure(f"it cannot be read ({error.strerror})"))
+            return CachedResult(group[0], *_failure(f"it cannot be read ({error.strerror})"))
 
     results = []
     for group in by_drive(files):
@@ -83,7 +83,7 @@ class _Source(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class TripsRequest:
     """The arguments of ``read_trips``."""
 
     names: tuple[str, ...]
@@ -107,7 +107,7 @@ class Request:
         hold: float | Mapping[str, float] | None,
         offsets: Mapping[str, float],
         table: TableOptions,
-    ) -> Request:
+    ) -> TripsRequest:
         """Check the arguments, and raise ``SettingsError`` if one is invalid."""
         if isinstance(signals, set | frozenset):
             raise SettingsError("give the signals as a list: a set has no order")
@@ -129,7 +129,7 @@ class Request:
         shifts = tuple(float(offsets.get(name, 0)) for name in names)
         return cls(names, units, holds, shifts, float(rate), dbc, table)
 
-    def with_stored_units(self, units: Mapping[str, str]) -> Request:
+    def with_stored_units(self, units: Mapping[str, str]) -> TripsRequest:
         """Add the argument ``stored_units``, and check it as ``of`` does."""
         if not all(name in self.names and isinstance(each, str) for name, each in units.items()):
             raise SettingsError(f"stored_units takes units for signals that are read, not {units}")
@@ -184,8 +184,8 @@ class Request:
         return joined([read_qualified(each, self.names, read) for each in self.groups[path]])
 
     def _resampled(self, log: Log) -> Decoded:
-        stretches: list[tuple[int, float, int, Reach]] = []
-        parts: list[Part] = []
+        stretches: list[tuple[int, float, int, SampleSpan]] = []
+        parts: list[DrivePart] = []
         blocks, size, warnings = [], 0, list(log.warnings)
         units, places = self.units, dict[str, list[int]]()
         for number, source in enumerate(self._sources(log, warnings)):
@@ -228,14 +228,16 @@ class Request:
             holds = [each.hold_seconds if hold is None else hold for each, hold in pairs]
             yield _Source(source.drive, raw, signals, units, holds)
 
-    def trips(self, result: Result, keys: list[str], logs: LogSamples) -> Iterable[Trip]:
+    def trips(self, result: CachedResult, keys: list[str], logs: LogSamples) -> Iterable[Trip]:
         """Yield the trips of a result, whose parts have these keys."""
         rows, first = result.rows.reshape(-1, len(self.names)), 0
         path, parts = result.file.path, result.parts
         for part, start, size, reach in result.facts["stretches"]:
             key, clock_start = keys[part], parts[part].clock_start
             own = rows[first : first + size]
-            samples = TripSamples(logs, Reach(*reach), path, start, self.rate, own, clock_start)
+            samples = TripSamples(
+                logs, SampleSpan(*reach), path, start, self.rate, own, clock_start
+            )
             yield Trip(path, key, start, self.rate, self.names, own, samples)
             first += size
 
@@ -247,14 +249,14 @@ def _converted(signal: Signal, name: str, unit: str, shift: float) -> Signal:
     return replace(signal, values=signal.values * factor + offset)
 
 
-def _for_split(parts: list[Part], signals: list[Signal], log: Log) -> list[Part]:
+def _for_split(parts: list[DrivePart], signals: list[Signal], log: Log) -> list[DrivePart]:
     """Describe the parts by their log times, so that MCAP's stamps do not change a drive's key."""
     if (logged := as_logged(signals)) == signals:
         return parts
     return found if len(found := parts_of(logged, log.clock_start)) == len(parts) else parts
 
 
-def _add_parts(parts: list[Part], more: list[Part], siblings: list[int]) -> list[int]:
+def _add_parts(parts: list[DrivePart], more: list[DrivePart], siblings: list[int]) -> list[int]:
     """Add a source's parts to those of its file, and return the index of each.
 
     A part joins the closest of the ``siblings`` that it overlaps: the parts of the same vehicle's

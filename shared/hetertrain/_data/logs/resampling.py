@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hetertrain._data.logs.drives import Part
+from hetertrain._data.logs.drives import DrivePart
 from hetertrain._data.logs.log import Rows, Samples, Signal
 from hetertrain_core.base.errors import LogError
 from hetertrain_core.protocol.signals.timing import (
@@ -72,7 +72,7 @@ def resample(
     return stretches, blocks[0] if len(blocks) == 1 else np.concatenate([empty, *blocks])
 
 
-def parts_of(signals: Sequence[Signal], clock_start: float) -> list[Part]:
+def parts_of(signals: Sequence[Signal], clock_start: float) -> list[DrivePart]:
     """Describe the parts between long pauses and jumps back in time, for the split."""
     parts = []
     for run in _runs(signals):
@@ -82,7 +82,7 @@ def parts_of(signals: Sequence[Signal], clock_start: float) -> list[Part]:
                 (times[cut], values[cut]) for (times, values), cut in zip(run, cuts, strict=True)
             ]
             period = (ended - began) / max(1, *(len(times) - 1 for times, _ in own))
-            parts.append(Part(began, ended, period, _digest(own, began), clock_start))
+            parts.append(DrivePart(began, ended, period, _digest(own, began), clock_start))
     return parts
 
 

@@ -52,7 +52,7 @@ _NEIGHBOURS, _PROBES, _SIGNALS_CHECKED = 8, 256, 4
 
 
 @dataclass(eq=False)
-class Coverage:
+class FileSpan:
     """The time that one file covers, in seconds."""
 
     name: str
@@ -89,17 +89,17 @@ class Coverage:
         )
 
 
-Pair = tuple[Coverage, Coverage]
+Pair = tuple[FileSpan, FileSpan]
 
 
-def rivals(files: Sequence[Coverage], signals: Sequence[str]) -> tuple[str, list[str]]:
+def rivals(files: Sequence[FileSpan], signals: Sequence[str]) -> tuple[str, list[str]]:
     """Return a signal of rivals among files that all have some signals, and their qualifiers."""
     files = [each for each in files if recording_date(each.name) is None]
     if len({(each.words, each.parts) for each in files}) < 2:
         return "", []
     pairs = set(_neighbours(files))
     for signal in sorted(signals, key=lambda each: not _GENERIC.fullmatch(each))[:_SIGNALS_CHECKED]:
-        marks = defaultdict[Coverage, set[str]](set)
+        marks = defaultdict[FileSpan, set[str]](set)
         for one, two in _rivals(pairs, signal):
             marks[one] |= _marks(one, two)
             marks[two] |= _marks(two, one)
@@ -113,9 +113,9 @@ def is_other_sensor(words: set[str]) -> bool:
     return any(_SENSOR.fullmatch(each) or each in _FILLERS for each in words)
 
 
-def _neighbours(files: Sequence[Coverage]) -> Iterator[Pair]:
+def _neighbours(files: Sequence[FileSpan]) -> Iterator[Pair]:
     """Pair the files that are close in one of several orders, which bounds the cost."""
-    orders: tuple[Callable[[Coverage], object], ...] = (
+    orders: tuple[Callable[[FileSpan], object], ...] = (
         lambda each: dirname(each.name),
         lambda each: basename(each.name),
         lambda each: each.numbers,
@@ -150,7 +150,7 @@ def _rivals(pairs: set[Pair], signal: str) -> Iterator[Pair]:
             yield from same_names
 
 
-def _timing(one: Coverage, two: Coverage) -> tuple[bool, bool]:
+def _timing(one: FileSpan, two: FileSpan) -> tuple[bool, bool]:
     """Tell whether two files overlap by their dates, and whether they begin and end together."""
     shared = min(one.ended, two.ended) - max(one.began, two.began)
     if shared <= min(one.ended - one.began, two.ended - two.began) / 2:
@@ -160,12 +160,12 @@ def _timing(one: Coverage, two: Coverage) -> tuple[bool, bool]:
     return is_dated, max(abs(one.began - two.began), abs(one.ended - two.ended)) <= slack
 
 
-def _name_parts(one: Coverage, two: Coverage) -> bool:
+def _name_parts(one: FileSpan, two: FileSpan) -> bool:
     are_parts = any(_PART.fullmatch(word) for word, _ in one.parts ^ two.parts)
     return are_parts and sum(map(str.__ne__, one.numbers, two.numbers, strict=False)) == 1
 
 
-def _name_sensors(one: Coverage, two: Coverage) -> bool:
+def _name_sensors(one: FileSpan, two: FileSpan) -> bool:
     differing = (one.words ^ two.words) - _FILLERS
     have_sensors = all(any(map(_SENSOR.fullmatch, each.words)) for each in (one, two))
     is_manoeuvre = all(_MANOEUVRE.search(basename(each.name)) for each in (one, two))
@@ -177,7 +177,7 @@ def _name_sensors(one: Coverage, two: Coverage) -> bool:
     )
 
 
-def _may_share_drive(one: Coverage, two: Coverage) -> bool:
+def _may_share_drive(one: FileSpan, two: FileSpan) -> bool:
     """Rule out other folders, and names such as ``car_a`` and ``car_b``, or ``car`` and ``van``."""
     texts = ["", *(each[0].casefold() for each in one.terms)]
     places = (n for n, text in enumerate(texts) if text in one.words - two.words)
@@ -185,7 +185,7 @@ def _may_share_drive(one: Coverage, two: Coverage) -> bool:
     return dirname(one.name) == dirname(two.name) and not name_drives
 
 
-def _at_same_times(one: Coverage, two: Coverage, signal: str) -> tuple[Samples, Samples]:
+def _at_same_times(one: FileSpan, two: FileSpan, signal: str) -> tuple[Samples, Samples]:
     """Return some values of the first file, and the latest values of the second at their times."""
     (times, values), (other_times, others) = one.samples(signal), two.samples(signal)
     inside = np.flatnonzero((times >= other_times[0]) & (times <= other_times[-1]))
@@ -205,7 +205,7 @@ def _are_unlike(one: Samples, two: Samples) -> bool:
     return bool(one.min() > two.max() or two.min() > one.max() or large > 10 * small)
 
 
-def _marks(one: Coverage, two: Coverage) -> set[str]:
+def _marks(one: FileSpan, two: FileSpan) -> set[str]:
     """Return the words that tell a file from its rival, or that name the sensor of both."""
     if one.words == two.words:
         return {f"{word} {number}" for word, number in one.parts - two.parts}
@@ -213,7 +213,7 @@ def _marks(one: Coverage, two: Coverage) -> set[str]:
     return {w for w in one.words if w not in two.words or (is_variant and _SENSOR.fullmatch(w))}
 
 
-def _qualifier(file: Coverage, marks: set[str]) -> str:
+def _qualifier(file: FileSpan, marks: set[str]) -> str:
     """Return the part of a file's path from the first of these words to the last."""
     stem, texts = split_name(file.name)[0], [each[0].casefold() for each in file.terms]
     places = [n for n, text in enumerate(texts) if text in marks]

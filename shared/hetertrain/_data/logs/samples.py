@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain._data.logs.cache import Cache, Decoded
-from hetertrain._data.logs.drives import Part
+from hetertrain._data.logs.cache import Decoded, LogCache
+from hetertrain._data.logs.drives import DrivePart
 from hetertrain._data.logs.log import Rows, Samples, Signal
 from hetertrain._data.logs.resampling import Stretch, runs_with_rows
 from hetertrain._data.logs.tabular.table_columns import Mask
@@ -28,7 +28,7 @@ _FILES_KEPT = 4
 _CHANGED = "the trip's log has been changed or deleted since it was read"
 
 
-class Reach(NamedTuple):
+class SampleSpan(NamedTuple):
     """The samples of a trip, including those before its first row and after its last."""
 
     source: int
@@ -61,16 +61,16 @@ class ImageRows(NamedTuple):
 
 
 def reaches(
-    source: int, stretches: Sequence[Stretch], parts: Sequence[Part], rate: float
-) -> Iterator[Reach]:
+    source: int, stretches: Sequence[Stretch], parts: Sequence[DrivePart], rate: float
+) -> Iterator[SampleSpan]:
     """Divide each part among its stretches, at the unknown row before each of them."""
     for number, (index, start, _) in enumerate(stretches):
         part, following = parts[index], stretches[number + 1 : number + 2]
         began = start - 1 / rate if number and stretches[number - 1].part == index else part.began
         if following and following[0].part == index:
-            yield Reach(source, index, began, following[0].start - 1 / rate, 0.0)
+            yield SampleSpan(source, index, began, following[0].start - 1 / rate, 0.0)
         else:
-            yield Reach(source, index, began, part.ended, min(part.period, JITTER_SECONDS))
+            yield SampleSpan(source, index, began, part.ended, min(part.period, JITTER_SECONDS))
 
 
 def encoded(sources: Iterable[tuple[Sequence[Signal], Sequence[float]]]) -> Decoded:
@@ -104,17 +104,17 @@ class LogSamples:
     """All that the samples depend on beside their file, for JSON."""
     decode: Callable[[Path], Decoded]
     context: Callable[[Path], str]
-    """Returns a file's context for ``Cache.get``."""
+    """Returns a file's context for ``LogCache.get``."""
     is_of_node: bool
     held: frozenset[int] = frozenset()
     """The indices of the signals that ``hold_seconds`` names."""
     _recent: dict[Path, Decoded] = field(default_factory=dict)
 
     @cached_property
-    def _cache(self) -> Cache:
-        return Cache(("samples", self.request), self.paths, is_of_node=self.is_of_node)
+    def _cache(self) -> LogCache:
+        return LogCache(("samples", self.request), self.paths, is_of_node=self.is_of_node)
 
-    def series(self, path: Path, reach: Reach) -> list[_Series]:
+    def series(self, path: Path, reach: SampleSpan) -> list[_Series]:
         """Return each signal's samples; raises ``LogError`` if the log no longer has them."""
         try:
             recent = self._recent.get(path)
@@ -134,7 +134,7 @@ class TripSamples(NamedTuple):
     """Where a trip's samples are, and the rows that were made from them."""
 
     logs: LogSamples
-    reach: Reach
+    reach: SampleSpan
     path: Path
     start: float
     rate: float

@@ -12,7 +12,7 @@ import numpy as np
 
 from hetertrain._data.logs.log import Log, Samples, Signal
 from hetertrain._data.logs.precision import precision_warnings
-from hetertrain._data.logs.rival_files import Coverage, rivals
+from hetertrain._data.logs.rival_files import FileSpan, rivals
 from hetertrain._data.signals.units import standard_unit
 from hetertrain_core.protocol.signals.timing import JITTER_SECONDS, PAUSE_SECONDS, is_fresh
 
@@ -25,7 +25,7 @@ _PROBES, _COVERED_MAX = 64, 100_000
 
 @dataclass(slots=True)
 class SignalSurvey:
-    """One signal in all files. ``outline`` and ``gaps`` are on the ``Survey``'s time axis."""
+    """One signal in all files. ``outline`` and ``gaps`` are on the ``LogSurvey``'s time axis."""
 
     name: str
     unit: str
@@ -81,7 +81,7 @@ class _Axis:
 
 
 @dataclass(slots=True)
-class Survey:
+class LogSurvey:
     """Adds up logs. Its time axis has them one after the other."""
 
     points: int = 0
@@ -97,12 +97,12 @@ class Survey:
     left_out: dict[tuple[str, str], dict[str, Any]] = field(default_factory=dict)
     """Each column that gives no signal, as JSON with the reason and the files."""
 
-    coverage: dict[str, list[Coverage]] = field(default_factory=dict)
+    coverage: dict[str, list[FileSpan]] = field(default_factory=dict)
     """The first files that have each signal."""
 
     def rival_names(self) -> list[str]:
         """Return the qualified names of the signals that differ between the files of sensors."""
-        by_files = defaultdict[tuple[Coverage, ...], list[str]](list)
+        by_files = defaultdict[tuple[FileSpan, ...], list[str]](list)
         for signal, files in self.coverage.items():
             by_files[tuple(files)].append(signal)
         found = ((rivals(files, own)[1], own) for files, own in by_files.items())
@@ -156,7 +156,7 @@ class Survey:
                 probes[key] = times[rows] + clock_start, values[rows]
         began, ended = min(t[0] for t, _ in probes.values()), max(t[-1] for t, _ in probes.values())
         period = (ended - began) / max(len(times) for times, _ in known.values())
-        coverage = Coverage(name, began, ended, period, probes.__getitem__)
+        coverage = FileSpan(name, began, ended, period, probes.__getitem__)
         for key in probes:
             self.coverage.setdefault(key, []).append(coverage)
 

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from hetertrain._data.signals.dbc_statements import NUMBER, TEXT, Statement, statements
+from hetertrain._data.signals.dbc_statements import NUMBER, TEXT, DbcStatement, statements
 
 _EXTENDED = 1 << 31
 _FRAME_FORMATS = {3: '"J1939PG"', 14: '"StandardCAN_FD"', 15: '"ExtendedCAN_FD"'}
@@ -73,10 +73,10 @@ class Repair:
         parts = [line for each in self._messages.items() for line in self._lines(*each)]
         self.text = "\n".join(['VERSION ""', *parts, *self._attributes, ""])
 
-    def _note(self, place: Statement | _Definition, fault: str) -> None:
+    def _note(self, place: DbcStatement | _Definition, fault: str) -> None:
         self.faults.append((place.line, fault))
 
-    def _add_messages(self, found: list[Statement]) -> None:
+    def _add_messages(self, found: list[DbcStatement]) -> None:
         message = None
         for each in found:
             if each.fields is None:
@@ -127,7 +127,7 @@ class Repair:
         if not all(_VALID_NAME.fullmatch(node.strip()) for node in each.fields["nodes"].split(",")):
             self._note(each, f"{name} is used without its nodes, which are missing or malformed")
 
-    def _add_detail(self, each: Statement) -> None:
+    def _add_detail(self, each: DbcStatement) -> None:
         if (fields := each.fields) is None:
             if each.keyword.upper().startswith(("SIG_VAL", "SG_MUL")):
                 self._mark_doubtful(each)
@@ -148,7 +148,7 @@ class Repair:
         message = self._messages.get(_identifier(fields["id"]))
         return message.signals.get(fields["name"]) if message and fields["name"] else message
 
-    def _mark_doubtful(self, each: Statement) -> None:
+    def _mark_doubtful(self, each: DbcStatement) -> None:
         """Mark the signals whose type or multiplexing a malformed line may have stated."""
         words = re.findall(r"[^\s:;]+", each.text)[1:3]
         number = re.match(r"\w+\s+(\d{1,10})\s", each.text)
@@ -161,7 +161,7 @@ class Repair:
             if fields["length"] in ("32", "64") if is_type else fields["marker"].startswith("m"):
                 fields["doubt"] = f"line {each.line} may define how to decode it"
 
-    def _add_attribute(self, each: Statement, fields: dict[str, str]) -> None:
+    def _add_attribute(self, each: DbcStatement, fields: dict[str, str]) -> None:
         name, value = fields["attribute"], fields["value"]
         is_default, definition = each.keyword != "BA_", self._definitions.get(name, {})
         if not definition and not is_default:

@@ -56,7 +56,7 @@ _PATTERNS = {
 _KEYWORD, _LINE = re.compile(r"//|\w+|[^\s\0\x1a]"), re.compile(".*")
 
 
-class Statement(NamedTuple):
+class DbcStatement(NamedTuple):
     """A statement of a DBC file, or a line that is not one."""
 
     line: int
@@ -66,7 +66,7 @@ class Statement(NamedTuple):
     """The named parts of the statement, which are empty if absent; None if it is malformed."""
 
 
-def statements(text: str) -> Iterator[Statement]:
+def statements(text: str) -> Iterator[DbcStatement]:
     """Yield the statements of a text whose lines end in a line feed."""
     line, start, end = 1, 0, 0
     while keyword := _KEYWORD.search(text, end):
@@ -75,4 +75,4 @@ def statements(text: str) -> Iterator[Statement]:
         found = pattern.match(text, start) if pattern else None
         whole = found or _LINE.match(text, start) or keyword
         end = whole.end()
-        yield Statement(line, keyword[0], whole[0], found.groupdict("") if found else None)
+        yield DbcStatement(line, keyword[0], whole[0], found.groupdict("") if found else None)

@@ -23,8 +23,8 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from hetertrain._inference.calibration.class_offsets import (
-    Evidence,
     Floats,
+    OffsetEvidence,
     as_logits,
     corrected,
     learnt,
@@ -43,7 +43,7 @@ from hetertrain_core.base.errors import StoreError, TrainError
 
 CLASSES_MAX, SLOTS = 4096, 4
 _HEAD = struct.Struct("<8sQ?ddIQ6d")
-"""The fields of a ``_Record`` after its slot, and then the numbers of its ``Evidence``."""
+"""The fields of a ``_Record`` after its slot, and then the numbers of its ``OffsetEvidence``."""
 _CLASS_BYTES = 4 * 4
 _SLOT_BYTES = 4096 + CLASSES_MAX * _CLASS_BYTES
 
@@ -73,7 +73,7 @@ class _Record(NamedTuple):
     is_synced: bool
     synced_at: float
     learnt_at: float
-    evidence: Evidence
+    evidence: OffsetEvidence
 
 
 class ClassCalibration:
@@ -162,7 +162,9 @@ class ClassCalibration:
             )
         with self._lock:
             own, width = self._read(), outputs.shape[1]
-            old = own.evidence if own and own.evidence.width == width else Evidence.empty(width)
+            old = (
+                own.evidence if own and own.evidence.width == width else OffsetEvidence.empty(width)
+            )
             new, tested = old, old.offsets if correction is None else correction.offsets
             if len(tested) != len(old.offsets):  # There were none at that time.
                 tested = np.zeros(len(old.offsets))
@@ -183,7 +185,9 @@ class ClassCalibration:
         evidence = own.evidence._replace(answered=own.evidence.answered + self._answered)
         return own._replace(evidence=evidence)
 
-    def _save(self, own: _Record | None, evidence: Evidence, *, is_learnt: bool = False) -> None:
+    def _save(
+        self, own: _Record | None, evidence: OffsetEvidence, *, is_learnt: bool = False
+    ) -> None:
         now, newest = time.time(), next(iter(self._records), None)
         if own is not None:
             slot = own.slot ^ own.is_synced
@@ -214,7 +218,7 @@ def shared_calibration(release: str, path: Path) -> ClassCalibration:
 
 def _correction(record: _Record | None) -> ClassCorrection:
     if record is None:
-        return ClassCorrection(np.zeros(0), reason=objection(Evidence.empty(1)))
+        return ClassCorrection(np.zeros(0), reason=objection(OffsetEvidence.empty(1)))
     evidence = record.evidence
     has_lapsed = time.time() - record.learnt_at > UNTESTED_DAYS_MAX * 86_400
     reason, gain = LAPSED if has_lapsed else objection(evidence), evidence.saved / evidence.weight
@@ -233,7 +237,7 @@ def _records(path: Path) -> list[_Record]:
             rest = os.pread(file.fileno(), size + 4, _place(slot) + _HEAD.size)
             if zlib.crc32(head + rest[:size]).to_bytes(4) == rest[size:]:
                 arrays = np.frombuffer(rest[:size], "<f4").astype(np.float64).reshape(4, -1)
-                evidence = Evidence._make((*fields[5:], *arrays))
+                evidence = OffsetEvidence._make((*fields[5:], *arrays))
                 found.append(_Record._make((slot, *fields[:5], evidence)))
     return sorted(found, key=lambda each: -each.number)
 

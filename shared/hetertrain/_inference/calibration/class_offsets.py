@@ -30,7 +30,7 @@ LOGIT_SHARE_MIN = 0.1
 Floats = NDArray[np.float64]
 
 
-class Evidence(NamedTuple):
+class OffsetEvidence(NamedTuple):
     """What one release's pairs have shown. All sums fade, and each array has an entry for each
     class. A single output counts as two classes.
     """
@@ -57,7 +57,7 @@ class Evidence(NamedTuple):
     """The same, in the pairs only."""
 
     @classmethod
-    def empty(cls, width: int) -> Evidence:
+    def empty(cls, width: int) -> OffsetEvidence:
         """Return the evidence before the first pair."""
         return cls(width, 0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, *np.zeros((4, max(width, 2))))
 
@@ -95,7 +95,7 @@ def corrected(outputs: Floats, offsets: Floats, *, has_logits: bool) -> Floats:
     return np.asarray(np.minimum(outputs * np.exp(shifts), np.maximum(outputs, 1)))
 
 
-def learnt(old: Evidence, outputs: Floats, truth: int, tested: Floats) -> Evidence:
+def learnt(old: OffsetEvidence, outputs: Floats, truth: int, tested: Floats) -> OffsetEvidence:
     """Add one pair, whose ``outputs`` have the shape (width,).
 
     ``tested`` are the offsets from the time of the prediction.
@@ -128,7 +128,7 @@ def learnt(old: Evidence, outputs: Floats, truth: int, tested: Floats) -> Eviden
     )
 
 
-def objection(evidence: Evidence) -> str:
+def objection(evidence: OffsetEvidence) -> str:
     """Return why the offsets must not be applied, or an empty text."""
     if not evidence.pairs:
         if evidence.weight:
@@ -143,7 +143,7 @@ def objection(evidence: Evidence) -> str:
     return ""
 
 
-def _lacks_truths(evidence: Evidence) -> bool:
+def _lacks_truths(evidence: OffsetEvidence) -> bool:
     """Compare the release's answers in the pairs with all its answers.
 
     A class that never gets a truth looks like one that the car never meets, and only the answers

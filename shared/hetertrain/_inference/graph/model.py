@@ -18,7 +18,7 @@ from hetertrain._inference.scoring.scored_output import ScoredOutput
 from hetertrain._inference.shadow.shadow_process import describe, open_session
 from hetertrain_core.base.errors import HetertrainError, SettingsError
 from hetertrain_core.protocol.signals.declaration import SignalInput
-from hetertrain_core.releases.fit import Accepted
+from hetertrain_core.releases.fit import DeclaredInterfaces
 from hetertrain_core.releases.release import unpack_input
 
 RELOAD_SECONDS = 10.0
@@ -45,7 +45,7 @@ def moves_classes(one: Released, other: Shadow) -> bool:
     return any(name in theirs and theirs.index(name) != at for at, name in enumerate(ours))
 
 
-class Model:
+class GraphModel:
     """A release's graph in this process."""
 
     def __init__(
@@ -145,20 +145,20 @@ class ActiveModel:
         runtime: Runtime = ONE_CPU_THREAD,
         state: State | None = None,
         output: str = "",
-        accepted: Accepted | None = None,
+        accepted: DeclaredInterfaces | None = None,
     ) -> None:
-        self._accepted = accepted or Accepted()
+        self._accepted = accepted or DeclaredInterfaces()
         self.declaring = Declaring(folder, self._accepted, state or {}, output)
         self.runtime, self.state, self._output = runtime, state, output
         self.scored = ScoredOutput(folder, (state or {}).values(), output)
         self.folder, self._current = folder, str(folder / CURRENT)
-        self.model: Model | None = None
+        self.model: GraphModel | None = None
         self.reason = ""
         """Why there is no model."""
         self._link: str | None = None
         self._reload_at = -math.inf
 
-    def compared(self, model: Model) -> list[str]:
+    def compared(self, model: GraphModel) -> list[str]:
         """Name the outputs that the default disagreement covers."""
         names, fed = list(model.interface.outputs), (self.state or {}).values()
         if self._output in names:
@@ -176,7 +176,7 @@ class ActiveModel:
                 raise SettingsError(NO_RELEASE.format(job=self.folder.name))
             if why := misfit(release, self._accepted):
                 raise SettingsError(why)
-            self.model = Model(release, self.runtime, self.state, self.scored)
+            self.model = GraphModel(release, self.runtime, self.state, self.scored)
             self._reload_at = self._reload_at if self.model.failure else math.inf
         except (HetertrainError, OSError) as error:
             self.reason = str(error)

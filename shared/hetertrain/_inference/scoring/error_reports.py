@@ -27,7 +27,7 @@ Row = tuple[Score | None, ...]
 """The active model's score, and in a pair then the shadow's. None stands for a failure."""
 
 
-class Subject(NamedTuple):
+class ReportSubject(NamedTuple):
     """What a report must know of the models that predicted, whose files may be gone by then."""
 
     active: str
@@ -40,7 +40,7 @@ class Subject(NamedTuple):
     """The output that a truth belongs to. If this is empty, it is the first."""
 
     @classmethod
-    def of(cls, active: Released, shadow: Shadow | None = None, output: str = "") -> Subject:
+    def of(cls, active: Released, shadow: Shadow | None = None, output: str = "") -> ReportSubject:
         """Read the manifests."""
         watched, burst = [], BURST_MIN
         for manifest in (each.manifest for each in (active, shadow) if each):
@@ -60,14 +60,14 @@ class ErrorReports:
         """Once this is False, no pair is written, not even one that was collected before."""
         self.paired_with = ""
         """The second model of the last pair."""
-        self._rows: dict[Subject, list[Row]] = {}
-        self._spent_until: dict[Subject, float] = {}
+        self._rows: dict[ReportSubject, list[Row]] = {}
+        self._spent_until: dict[ReportSubject, float] = {}
         """Each report uses up ``REPORT_SECONDS`` of the time that has passed."""
         self._names: tuple[str, ...] = ()
         """The metrics of the last score, which are NaN in the report of a failure."""
         self._reported_at = self._idle_at = -math.inf
 
-    def add(self, subject: Subject, *row: Score | None) -> None:
+    def add(self, subject: ReportSubject, *row: Score | None) -> None:
         """Take the active model's score, or a pair of scores."""
         with self._lock:
             self._names = tuple(row[0] or row[-1] or self._names)
@@ -112,7 +112,7 @@ class ErrorReports:
             except OSError as error:
                 self._warn("error_not_reported", error)
 
-    def _report(self, subject: Subject, rows: Sequence[Row]) -> None:
+    def _report(self, subject: ReportSubject, rows: Sequence[Row]) -> None:
         counts = () if FROM_COUNTS.isdisjoint(subject.watched) else COUNTS
         # Sound reports lack the disagreement, so a few failures would be most of its reports.
         watched = (name for name in subject.watched if name != DISAGREEMENT or not self._names)

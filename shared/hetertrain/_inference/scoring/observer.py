@@ -8,10 +8,10 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from hetertrain._inference.background import Warnings
-from hetertrain._inference.scoring.error_reports import ErrorReports, Subject
+from hetertrain._inference.scoring.error_reports import ErrorReports, ReportSubject
 from hetertrain._inference.scoring.losses import Loss
-from hetertrain._inference.scoring.pending import Entry, Pending
-from hetertrain._inference.scoring.scorer import Result, Scorer
+from hetertrain._inference.scoring.pending import PendingPrediction, PendingPredictions
+from hetertrain._inference.scoring.scorer import Scorer, ScoreResult
 from hetertrain._inference.scoring.truth import is_missing, size_bytes
 from hetertrain._inference.shadow.shadow_run import Answer
 
@@ -29,7 +29,7 @@ class Observer:
     """Takes truths from any thread."""
 
     def __init__(
-        self, pending: Pending, scorer: Scorer, reports: ErrorReports, warn: Warnings
+        self, pending: PendingPredictions, scorer: Scorer, reports: ErrorReports, warn: Warnings
     ) -> None:
         self._pending, self._scorer, self._reports, self._warn = pending, scorer, reports, warn
         self._lose = reports.losses.add
@@ -83,7 +83,7 @@ class Observer:
     def _lose_unmatched(self, key: str) -> None:
         self._lose(self._pending.why_absent(key), f"no prediction with the key {key} is pending")
 
-    def _count(self, key: str, entry: Entry, truth: Any) -> bool:
+    def _count(self, key: str, entry: PendingPrediction, truth: Any) -> bool:
         subject, kept = entry.subject, deepcopy(truth) if entry.answer else None
         result = self._scorer.score(entry.outputs, truth, subject, subject.active)
         if result.loss:
@@ -99,7 +99,9 @@ class Observer:
             self._reports.add(subject, result.score)
         return True
 
-    def _pair(self, subject: Subject, active: Result, truth: Any, answer: Answer) -> None:
+    def _pair(
+        self, subject: ReportSubject, active: ScoreResult, truth: Any, answer: Answer
+    ) -> None:
         if (outputs := answer.result()) is None:
             return
         other = self._scorer.score(outputs, truth, subject, subject.shadow)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from hetertrain._inference.background import Warnings
 from hetertrain._inference.graph.interface import Arrays
-from hetertrain._inference.scoring.error_reports import Subject
+from hetertrain._inference.scoring.error_reports import ReportSubject
 from hetertrain._inference.scoring.losses import Loss
 from hetertrain._inference.scoring.pending_file import PendingFile
 from hetertrain._inference.shadow.shadow_process import decode, encode
@@ -29,10 +29,10 @@ ABSENT_KEYS_MAX = 1 << 15
 
 
 @dataclass(slots=True, eq=False)
-class Entry:
+class PendingPrediction:
     """A prediction that awaits its truth."""
 
-    subject: Subject
+    subject: ReportSubject
     outputs: Arrays
     """The active model's; empty if it has failed."""
     answer: Answer | None
@@ -60,24 +60,24 @@ class Entry:
         return zlib.compress(encode((self.subject, self.is_reported, self.outputs, self.other)), 1)
 
     @classmethod
-    def from_bytes(cls, content: bytes) -> Entry:
+    def from_bytes(cls, content: bytes) -> PendingPrediction:
         """Undo ``to_bytes``; raises ``StoreError`` if they are damaged."""
         try:
             names, is_reported, outputs, other = decode(zlib.decompress(content))
             active, shadow, watched, burst, *output = names  # What 0.7.0 stored has no output.
-            subject = Subject(active, shadow, tuple(watched), burst, *output)
+            subject = ReportSubject(active, shadow, tuple(watched), burst, *output)
             (answer := Answer()).set_result(other)
             return cls(subject, outputs, answer, is_reported, is_saved=True)
         except (zlib.error, TypeError, ValueError) as error:
             raise StoreError(f"a stored prediction is damaged: {error}") from error
 
 
-class Pending:
+class PendingPredictions:
     """The entries by key; without a ``file``, only in memory. One thread at a time may ``save``."""
 
     def __init__(self, file: PendingFile | None, warn: Warnings) -> None:
         self._file, self._warn, self._lock = file, warn, threading.RLock()
-        self._entries: OrderedDict[str, Entry] = OrderedDict()
+        self._entries: OrderedDict[str, PendingPrediction] = OrderedDict()
         self._unsaved: dict[str, float] = {}
         """When each entry was added whose final form is still to be written."""
         self._gone: set[str] = set()
@@ -92,7 +92,7 @@ class Pending:
     def __bool__(self) -> bool:
         return bool(self._entries or (self._file and self._file.has_rows))
 
-    def add(self, key: str, entry: Entry, now: float) -> None:
+    def add(self, key: str, entry: PendingPrediction, now: float) -> None:
         """Keep an entry in place of any other with this key."""
         with self._lock:
             self._forget(key)
@@ -104,7 +104,7 @@ class Pending:
             self._entries[key], self._unsaved[key] = entry, now
             self._size_bytes += entry.size_bytes
 
-    def find(self, keys: Collection[str]) -> dict[str, Entry]:
+    def find(self, keys: Collection[str]) -> dict[str, PendingPrediction]:
         """Return the entries of those keys that have one."""
         with self._lock:
             found = {key: self._entries[key] for key in keys if key in self._entries}
@@ -112,7 +112,7 @@ class Pending:
         try:
             for key, content in self._file.read(missing).items() if self._file and missing else ():
                 try:
-                    found[key] = Entry.from_bytes(content)
+                    found[key] = PendingPrediction.from_bytes(content)
                 except StoreError as error:  # The other entries are sound.
                     self._warn("predictions_not_read", error)
         except StoreError as error:
@@ -169,7 +169,7 @@ class Pending:
                 elif key in complete:
                     self._forget(key)
 
-    def _encoded(self, entries: dict[str, Entry]) -> dict[str, bytes]:
+    def _encoded(self, entries: dict[str, PendingPrediction]) -> dict[str, bytes]:
         rows = {}
         for key, entry in entries.items():
             if (content := self._allowed(entry)) is not None:
@@ -180,7 +180,7 @@ class Pending:
                 self._warn("predictions_not_saved", reason, "allowance")
         return rows
 
-    def _allowed(self, entry: Entry) -> bytes | None:
+    def _allowed(self, entry: PendingPrediction) -> bytes | None:
         """Encode an entry; return None if it may not be written."""
         arrays = (*entry.outputs.values(), *(entry.other or {}).values())
         num_bytes = sum(each.nbytes for each in arrays)

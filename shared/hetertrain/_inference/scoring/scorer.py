@@ -14,13 +14,13 @@ from typing import Any, NamedTuple
 from hetertrain._inference.background import Warnings
 from hetertrain._inference.graph.interface import Arrays
 from hetertrain._inference.released import with_counts
-from hetertrain._inference.scoring.error_reports import Subject
+from hetertrain._inference.scoring.error_reports import ReportSubject
 from hetertrain._inference.scoring.losses import Loss
 from hetertrain._inference.scoring.scoring import (
     ADVICE,
     FROM_COUNTS,
-    History,
     OutputError,
+    OutputHistory,
     Score,
     default_score,
     truth_array,
@@ -33,7 +33,7 @@ from hetertrain_core.releases.release import DISAGREEMENT
 Metrics = Callable[[Arrays, Any], Score]
 
 
-class Result(NamedTuple):
+class ScoreResult(NamedTuple):
     """A score, or why there is none."""
 
     score: Score | None
@@ -43,7 +43,9 @@ class Result(NamedTuple):
     """Whether the lack of a score is no failure of the model."""
 
 
-_NO_TRUTH = Result(None, Loss.MISSING_TRUTH, "too little of the truth is known", is_excused=True)
+_NO_TRUTH = ScoreResult(
+    None, Loss.MISSING_TRUTH, "too little of the truth is known", is_excused=True
+)
 
 
 class Scorer:
@@ -54,17 +56,19 @@ class Scorer:
         self._advice = "report it yourself" if is_driven else f"{ADVICE} that returns it"
         self._fitting: set[str] = set()
         """The digests of the releases whose outputs have fitted a truth."""
-        self._histories: dict[str, History] = {}
+        self._histories: dict[str, OutputHistory] = {}
 
     def check(self, truth: Any) -> None:
         """Raise ``SettingsError`` for a truth that no release could fit."""
         if self._metrics is None:
             truth_array(truth)
 
-    def score(self, outputs: Arrays, truth: Any, subject: Subject, digest: str) -> Result:
+    def score(
+        self, outputs: Arrays, truth: Any, subject: ReportSubject, digest: str
+    ) -> ScoreResult:
         """Score the model with a ``digest``, whose outputs are empty if it has failed."""
         if not outputs:
-            return Result(None)
+            return ScoreResult(None)
         try:
             if self._metrics is None:
                 score = self._by_default(outputs, truth, subject)
@@ -81,26 +85,26 @@ class Scorer:
             ):
                 reason = f"a rule watches {name}, which is not among {', '.join(score)}"
                 self._warn("metric_not_reported", f"{reason}: {self._advice}", name)
-        return Result(score)
+        return ScoreResult(score)
 
-    def _by_default(self, outputs: Arrays, truth: Any, subject: Subject) -> Score | None:
+    def _by_default(self, outputs: Arrays, truth: Any, subject: ReportSubject) -> Score | None:
         name, values = subject.output or next(iter(outputs)), truth_array(truth)
         if name not in outputs:
             raise OutputError(f"the model has no output {name}, only {', '.join(outputs)}")
-        history = self._histories.setdefault(name, History())
+        history = self._histories.setdefault(name, OutputHistory())
         return default_score({name: outputs[name]}, values, subject.watched, self._warn, history)
 
-    def _blame(self, error: Exception, outputs: Arrays, truth: Any, digest: str) -> Result:
+    def _blame(self, error: Exception, outputs: Arrays, truth: Any, digest: str) -> ScoreResult:
         is_excused = digest in self._fitting and not isinstance(error, OutputError)
         if self._metrics is None:
-            return Result(None, Loss.MISFIT, str(error), is_excused)
+            return ScoreResult(None, Loss.MISFIT, str(error), is_excused)
         if not is_excused and has_gaps(truth):
             with suppress(Exception):  # Then the gaps were not the cause.
                 _numbers(self._metrics(outputs, without_gaps(truth)))
                 self._fitting.add(digest)
                 is_excused = True
         reason = f"the metrics function failed: {error!r:.300}"
-        return Result(None, Loss.METRICS_FAILED, reason, is_excused)
+        return ScoreResult(None, Loss.METRICS_FAILED, reason, is_excused)
 
 
 def _numbers(score: Score) -> dict[str, float]:
@@ -112,7 +116,9 @@ def _numbers(score: Score) -> dict[str, float]:
     return with_counts(score)
 
 
-def _by_function(metrics: Metrics, outputs: Arrays, truth: Any, subject: Subject) -> Score | None:
+def _by_function(
+    metrics: Metrics, outputs: Arrays, truth: Any, subject: ReportSubject
+) -> Score | None:
     """Leave out what gaps in the truth have made NaN, which would read as the model's failure."""
     numbers = _numbers(given := metrics(outputs, truth))
     score = numbers | {name: each for name, each in given.items() if isinstance(each, Metric)}

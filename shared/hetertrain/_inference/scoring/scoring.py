@@ -33,7 +33,7 @@ class OutputError(ValueError):
 
 
 @dataclass(slots=True)
-class History:
+class OutputHistory:
     """What earlier scores have shown of an output, which one truth may leave open."""
 
     is_regression: bool = False
@@ -73,14 +73,14 @@ def default_score(
     truth: Any,
     watched: Collection[str],
     warn: Warnings,
-    history: History | None = None,
+    history: OutputHistory | None = None,
 ) -> Score | None:
     """Compare the only output with the known elements of the truth; None if there are none.
 
     Raises:
         ValueError: they do not fit.
     """
-    ((name, output),), history = outputs.items(), history or History()
+    ((name, output),), history = outputs.items(), history or OutputHistory()
     output, truth = np.squeeze(output), np.squeeze(truth)
     misfit = f"the output {name} of the shape {output.shape} does not fit the truth"
     known = np.isfinite(truth) if truth.dtype.kind == "f" else np.ones(truth.shape, bool)
@@ -116,7 +116,7 @@ def _watches_classes(watched: Collection[str]) -> bool:
 
 
 def _by_class_scores(
-    output: Any, truth: Any, known: Any, misfit: str, history: History
+    output: Any, truth: Any, known: Any, misfit: str, history: OutputHistory
 ) -> Score | None:
     shape, order = output.shape, (output.ndim - 1, *range(output.ndim)) if output.ndim else ()
     axes = [axis for axis in order if shape[:axis] + shape[axis + 1 :] == truth.shape]
@@ -168,7 +168,7 @@ def _best_classes(scores: Any, axis: int) -> Any:
 
 
 def _void_labels(
-    output: Any, truth: Any, watched: Collection[str], history: History
+    output: Any, truth: Any, watched: Collection[str], history: OutputHistory
 ) -> Collection[int]:
     """Return the values that are void in a truth of the output's own shape."""
     kind = output.dtype.kind

@@ -16,9 +16,9 @@ from typing import Any
 
 from hetertrain._inference.background import Warnings
 from hetertrain._inference.graph.interface import Arrays, copied
-from hetertrain._inference.graph.model import Model
+from hetertrain._inference.graph.model import GraphModel
 from hetertrain._inference.released import Released, Shadow, write_disagreements
-from hetertrain._inference.scoring.error_reports import Subject
+from hetertrain._inference.scoring.error_reports import ReportSubject
 from hetertrain._inference.shadow.distances import Distances, Samples
 from hetertrain._inference.shadow.shadow_run import Answer
 from hetertrain_core.releases.release import DISAGREEMENT, WatchRule
@@ -50,12 +50,12 @@ def is_wanted(active: Released, shadow: Shadow) -> bool:
     return bool(is_open or change_rule(active) or change_rule(shadow))
 
 
-class Comparer:
+class ShadowComparer:
     """Compares one pair of models. Its methods may be called from different threads."""
 
     def __init__(
         self,
-        model: Model,
+        model: GraphModel,
         shadow: Shadow,
         function: Disagreement | None,
         names: Collection[str],
@@ -70,7 +70,7 @@ class Comparer:
         rules = [rule for each in (model.release, shadow) if (rule := change_rule(each))]
         self.has_rule = bool(rules)
         self._write_seconds = min([WRITE_SECONDS, *(RULE_SHARE * r.seconds for r in rules)])
-        self._burst = Subject.of(model.release, shadow).burst
+        self._burst = ReportSubject.of(model.release, shadow).burst
         self._burst_left = self._burst
         self._sample_at, self._write_at = -math.inf, math.inf
         self._results = deque[_Result | tuple[Samples, Samples]]()

@@ -30,7 +30,7 @@ _SCORES = re.compile("logit|prob|class|mask")
 _BOXES = re.compile("(?<!gear)(?<!gear_)box|detections")
 
 
-class Sample(NamedTuple):
+class OutputSample(NamedTuple):
     """What is compared of one output."""
 
     shape: tuple[int, ...]
@@ -38,7 +38,7 @@ class Sample(NamedTuple):
     """Classes in one axis, or numbers by row and column."""
 
 
-Samples = dict[str, Sample]
+Samples = dict[str, OutputSample]
 
 
 class Distances:
@@ -114,28 +114,28 @@ class Distances:
 
     def _sampled(
         self, array: Any, shape: Sequence[int | None], axis: int | None, threshold: float | None
-    ) -> Sample:
+    ) -> OutputSample:
         if axis is not None and array.ndim >= -axis and array.size:
             cut = array.ndim + axis
             scores = array.reshape(int(np.prod(array.shape[:cut])), array.shape[cut], -1)
             rows, pixels = np.divmod(_places(array.size // array.shape[cut]), scores.shape[2])
             rest = array.shape[:cut] + array.shape[cut + 1 :]
             chosen = scores[rows, :, pixels]
-            return Sample(
+            return OutputSample(
                 rest, chosen.argmax(1) if threshold is None else _sets(chosen > threshold)
             )
         kind = array.dtype.kind
         if threshold is not None or not (kind == "f" or (kind in "iu" and self._has_numbers)):
             values = array.reshape(-1)[_places(array.size)]
             is_cut = threshold is not None and kind == "f"
-            return Sample(array.shape, values > threshold if is_cut else values)
+            return OutputSample(array.shape, values > threshold if is_cut else values)
         # Columns can have different units, but the pixels of an image have one.
         has_columns = len(shape) in (2, 3) and shape[-1] and array.ndim and array.size
         table = array.reshape(-1, array.shape[-1] if has_columns else 1)
         if table.size > COLUMNS_MAX:
             columns = _places(table.shape[1], COLUMNS_MAX)
             table = table[_places(len(table), VALUES_MAX // len(columns))[:, None], columns]
-        return Sample(array.shape, table.astype(np.float64))
+        return OutputSample(array.shape, table.astype(np.float64))
 
 
 class _Spread:

@@ -16,7 +16,7 @@ import numpy as np
 
 from hetertrain._inference.background import Warnings
 from hetertrain._inference.graph.interface import Arrays
-from hetertrain._inference.graph.model import Model
+from hetertrain._inference.graph.model import GraphModel
 from hetertrain._inference.graph.state import Row, State, StateLayout
 
 HASHES_MAX = 1 << 15
@@ -32,7 +32,7 @@ ALTERED = (
 )
 
 
-class Step(NamedTuple):
+class SequenceStep(NamedTuple):
     """One prediction's place in its sequences. All rows of all predictions are numbered."""
 
     first_row: int
@@ -67,7 +67,7 @@ class Sequences:
         self._layouts: dict[str, StateLayout] = {}
         self._num_rows = self._num_unknown = 0
 
-    def fitted(self, model: Model, inputs: Arrays) -> Arrays:
+    def fitted(self, model: GraphModel, inputs: Arrays) -> Arrays:
         """Start from zeros if the state has another release's size, or the model could not run."""
         if model.failure:
             return inputs
@@ -86,7 +86,7 @@ class Sequences:
         zeros = {n: np.zeros(layout.shape_for(n, a.shape), a.dtype) for n, a in given.items()}
         return {**inputs, **zeros}
 
-    def advance(self, model: Model, inputs: Arrays, outputs: Arrays) -> Step | None:
+    def advance(self, model: GraphModel, inputs: Arrays, outputs: Arrays) -> SequenceStep | None:
         """Note a prediction on ``fitted`` inputs; return None if it has no place in a sequence."""
         if model.failure:
             return None
@@ -104,7 +104,7 @@ class Sequences:
         self._latest = {}
         self._initial = self._initial or set(map(_hash, rows))
         is_settled = not any(each.unsettled_steps for each in origins)
-        step = Step(self._num_rows, [each.row for each in origins], is_settled)
+        step = SequenceStep(self._num_rows, [each.row for each in origins], is_settled)
         self._num_rows += len(rows)
         with suppress(KeyError, TypeError, ValueError):  # The model has given no usable state.
             returned = zip(layout.split_next(feed, outputs), origins, strict=True)

@@ -33,7 +33,7 @@ from hetertrain._inference.graph.model import target_of
 from hetertrain._inference.graph.runtime import Runtime
 from hetertrain._inference.graph.state import State, lacking
 from hetertrain._inference.released import Shadow
-from hetertrain._inference.shadow.sequences import Step
+from hetertrain._inference.shadow.sequences import SequenceStep
 from hetertrain._inference.shadow.shadow_process import CPU, encode, receive, send
 from hetertrain._inference.shadow.shadow_state import ShadowState
 from hetertrain._inference.shadow.shared_inputs import SharedInputs
@@ -64,7 +64,7 @@ class ShadowRun:
     ) -> None:
         self._runtime, self._state = runtime, state
         self.shadow, self._active, self._warn = shadow, active, warn
-        self._queue: deque[tuple[Arrays, Step | None, Answer]] = deque()
+        self._queue: deque[tuple[Arrays, SequenceStep | None, Answer]] = deque()
         """An input stays here until it is answered."""
         self._inputs = SharedInputs()
         self._lock, self._wake = threading.Lock(), threading.Event()
@@ -75,7 +75,7 @@ class ShadowRun:
         self.process: subprocess.Popen[bytes] | None = None
         start_thread("shadow", self._run)
 
-    def submit(self, inputs: Arrays, step: Step | None) -> Answer | None:
+    def submit(self, inputs: Arrays, step: SequenceStep | None) -> Answer | None:
         """Queue inputs without waiting; return None if the shadow has no room for them."""
         size_bytes = sum(each.nbytes for each in inputs.values())
         room = min(QUEUE_LENGTH_MAX, QUEUE_BYTES_MAX / max(size_bytes, 1))
@@ -204,7 +204,7 @@ class ShadowRun:
                 return {}
             return tensors_of({name: found[name] for name in order})
 
-        def answer(inputs: Arrays, step: Step | None) -> Arrays | None:
+        def answer(inputs: Arrays, step: SequenceStep | None) -> Arrays | None:
             try:
                 return states.answer(inputs, step, run) if step else run(*interface.feed(inputs))
             except (KeyError, TypeError, ValueError) as error:
@@ -213,7 +213,9 @@ class ShadowRun:
 
         self._serve(answer, math.inf)
 
-    def _serve(self, answer: Callable[[Arrays, Step | None], Arrays | None], until: float) -> None:
+    def _serve(
+        self, answer: Callable[[Arrays, SequenceStep | None], Arrays | None], until: float
+    ) -> None:
         link = str(self.shadow.path.with_name(SHADOW))
         while not self._is_closed and time.monotonic() < until:
             if self._queue:

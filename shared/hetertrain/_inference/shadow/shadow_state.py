@@ -15,7 +15,7 @@ import numpy as np
 
 from hetertrain._inference.graph.interface import Arrays, Interface
 from hetertrain._inference.graph.state import Row, State, StateLayout
-from hetertrain._inference.shadow.sequences import RESET, Step
+from hetertrain._inference.shadow.sequences import RESET, SequenceStep
 
 STATE_BYTES_MAX, ROW_BYTES = 1 << 25, 2048
 FORGOTTEN_SHARE = 1e-3
@@ -57,7 +57,7 @@ class ShadowState:
         self._size_bytes = self._num_withheld = 0
 
     def answer(
-        self, inputs: Arrays, step: Step, run: Callable[[Arrays, bool], Arrays]
+        self, inputs: Arrays, step: SequenceStep, run: Callable[[Arrays, bool], Arrays]
     ) -> Arrays | None:
         """Advance the model; return its outputs, or None if a comparison would be unfair.
 

@@ -9,7 +9,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from hetertrain._task.conversion.probe import Axis, ModelAxis, Owners, Probe, Tensors
+from hetertrain._task.conversion.probe import Axis, ModelAxis, ModelProbe, Owners, Tensors
 from hetertrain._task.conversion.report import HOOK, refusal
 from hetertrain._task.names import Names, moved, positions
 from hetertrain_core.base.text import first_of
@@ -21,7 +21,7 @@ OWN_CONVERSION = f"Convert it in {HOOK}, and set the old model's names there to 
 
 
 @dataclass(frozen=True, slots=True)
-class Move:
+class AxisMove:
     """How one axis changes."""
 
     kind: Kind
@@ -63,8 +63,8 @@ class Move:
 class Moves:
     """How the axes of a model's tensors, inputs and outputs change."""
 
-    tensors: dict[Axis, Move] = field(default_factory=dict)
-    sites: dict[ModelAxis, Move] = field(default_factory=dict)
+    tensors: dict[Axis, AxisMove] = field(default_factory=dict)
+    sites: dict[ModelAxis, AxisMove] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     is_probed: bool = True
     """False: the axes of the named signals or classes are known only by their lengths."""
@@ -75,9 +75,9 @@ class Moves:
         return {site.length for site in self.sites if not site.is_input}
 
 
-def appended(kind: Kind, old_length: int, length: int) -> Move:
+def appended(kind: Kind, old_length: int, length: int) -> AxisMove:
     """Return the move that keeps all entries, and adds new ones at the end."""
-    return Move(kind, (*range(old_length), *[-1] * (length - old_length)), old_length)
+    return AxisMove(kind, (*range(old_length), *[-1] * (length - old_length)), old_length)
 
 
 def changed_axes(old: Tensors, built: Tensors) -> dict[Axis, tuple[int, int]]:
@@ -93,7 +93,7 @@ def changed_axes(old: Tensors, built: Tensors) -> dict[Axis, tuple[int, int]]:
 class AxisSearch:
     """The search for the axes of signals and classes in one pair of models."""
 
-    def __init__(self, probe: Probe, old: Tensors, before: Names, now: Names) -> None:
+    def __init__(self, probe: ModelProbe, old: Tensors, before: Names, now: Names) -> None:
         if now.classes == now.signals and not before.classes:  # An autoencoder names its outputs.
             before = replace(before, classes=before.signals)
         self._probe, self._old, self._before, self._now = probe, old, before, now
@@ -122,7 +122,7 @@ class AxisSearch:
             self._check(move)
         return self._moves
 
-    def _follow(self, kind: Kind, sites: Sequence[ModelAxis]) -> Move | None:
+    def _follow(self, kind: Kind, sites: Sequence[ModelAxis]) -> AxisMove | None:
         """Record the axes that follow the signals or the classes; return their named change."""
         before, now = getattr(self._before, kind), getattr(self._now, kind)
         if not (before and now):
@@ -132,7 +132,7 @@ class AxisSearch:
         if before == now:
             return None
         places = positions(before)
-        move = Move(kind, tuple(places.get(name, -1) for name in now), len(before))
+        move = AxisMove(kind, tuple(places.get(name, -1) for name in now), len(before))
         self._moves.notes.append(_describe(kind, before, now))
         exact = [site for site in sites if site.length == len(now)]
         found = {site: axes for site in exact if (axes := self._fitting(site, move))}
@@ -146,12 +146,12 @@ class AxisSearch:
         self._moves.is_probed &= any(each.kind == kind for each in self._moves.tensors.values())
         return move
 
-    def _follow_last(self, move: Move, sites: Iterable[ModelAxis]) -> None:
+    def _follow_last(self, move: AxisMove, sites: Iterable[ModelAxis]) -> None:
         """Follow classes that come after other values on their axis, as behind a detector's box."""
         for site in sites:
             others = site.length - len(move.sources)
             sources = (*range(others), *(each + others * (each >= 0) for each in move.sources))
-            longer = Move("classes", sources, move.old_length + others)
+            longer = AxisMove("classes", sources, move.old_length + others)
             if axes := self._fitting(site, longer, others):
                 self._add(axes, site, longer)
                 self._moves.notes.append(f"assumed that the classes follow {others} other outputs")
@@ -183,7 +183,7 @@ class AxisSearch:
                     f"{'the old model' if names else 'the task'} has no {ATTRIBUTES[kind]}"
                 )
 
-    def _check_last(self, kind: Kind, axes: Mapping[Axis, Move]) -> None:
+    def _check_last(self, kind: Kind, axes: Mapping[Axis, AxisMove]) -> None:
         """Refuse if the task builds old constants, such as the signals' means, in other places."""
         for (name, axis), move in axes.items():
             old, built = self._old.get(name), self._probe.built[name]
@@ -193,11 +193,11 @@ class AxisSearch:
                 problem = f"the new {kind} are not the last, as the values of tensor {name!r} show"
                 raise refusal(problem, _name(kind))
 
-    def _follow_echo(self, signals: Move, outputs: Iterable[ModelAxis]) -> None:
+    def _follow_echo(self, signals: AxisMove, outputs: Iterable[ModelAxis]) -> None:
         """Let an output that has the input's shape follow the signals, as an autoencoder's does."""
         if signals.is_appended:
             return
-        move = Move("classes", signals.sources, signals.old_length)
+        move = AxisMove("classes", signals.sources, signals.old_length)
         places = {
             (self._probe.draws[0][s.number].shape, s.axis) for s in self._moves.sites if s.is_input
         }
@@ -215,7 +215,7 @@ class AxisSearch:
                     "assumed that the output follows the signals, because it has their shape"
                 ]
 
-    def _fitting(self, site: ModelAxis, move: Move, others: int = 0) -> dict[Axis, Move]:
+    def _fitting(self, site: ModelAxis, move: AxisMove, others: int = 0) -> dict[Axis, AxisMove]:
         """Return the moves of the axes that follow a site, unless the old shapes contradict one."""
         owners: Owners = self._probe.owners(site)
         moves = {axis: _spread(move, each, others) for axis, each in owners.items()}
@@ -227,7 +227,10 @@ class AxisSearch:
         return moves
 
     def _add(
-        self, axes: Mapping[Axis, Move], site: ModelAxis | None = None, move: Move | None = None
+        self,
+        axes: Mapping[Axis, AxisMove],
+        site: ModelAxis | None = None,
+        move: AxisMove | None = None,
     ) -> None:
         for axis, each in axes.items():
             if self._moves.tensors.setdefault(axis, each).sources != each.sources:
@@ -237,7 +240,7 @@ class AxisSearch:
         if site and move:
             self._moves.sites[site] = move
 
-    def _check(self, move: Move) -> None:
+    def _check(self, move: AxisMove) -> None:
         """Refuse a named change that would leave a tensor in its old order."""
         if move.kind == "signals" and move.is_appended:
             return  # A layer that reads only some signals grows as a wider one, if verified.
@@ -253,7 +256,7 @@ class AxisSearch:
                     raise refusal(f"{problem} {move.kind}", OWN_CONVERSION)
 
 
-def _spread(move: Move, owners: Tensor, others: int = 0) -> Move:
+def _spread(move: AxisMove, owners: Tensor, others: int = 0) -> AxisMove:
     """Apply a site's move to an axis on which its positions repeat, each alone or in a run.
 
     The first ``others`` positions are no classes. ``sources`` is empty for any other pattern.
@@ -269,7 +272,7 @@ def _spread(move: Move, owners: Tensor, others: int = 0) -> Move:
             old_length += 1
             continue
         if not block or labels[start : start + len(block)] != block:
-            return Move(move.kind, (), 0)
+            return AxisMove(move.kind, (), 0)
         kept = [start + p * run for p in range(others, length) if move.sources[p] >= 0]
         for offset, position in enumerate(block):
             source = move.sources[position]
@@ -277,7 +280,7 @@ def _spread(move: Move, owners: Tensor, others: int = 0) -> Move:
             if source < 0 and kept and move.kind == "classes":
                 peers[start + offset] = [each + offset % run for each in kept]
         old_length += move.old_length * run
-    return Move(move.kind, tuple(sources), old_length, peers)
+    return AxisMove(move.kind, tuple(sources), old_length, peers)
 
 
 def _describe(kind: Kind, before: Sequence[str], now: Sequence[str]) -> str:

@@ -14,14 +14,16 @@ import torch
 from torch import Tensor, nn
 
 from hetertrain._task.conversion.axes import Moves
-from hetertrain._task.conversion.probe import Probe, Tensors
+from hetertrain._task.conversion.probe import ModelProbe, Tensors
 from hetertrain._task.tensors import COMPILED
 
 TOLERANCE = 1e-4
 """Of the largest output. Sums in another order round differently."""
 
 
-def old_tensors(probe: Probe, old: Tensors, converted: Tensors, moves: Moves) -> dict[str, Tensor]:
+def old_tensors(
+    probe: ModelProbe, old: Tensors, converted: Tensors, moves: Moves
+) -> dict[str, Tensor]:
     """Return all tensors of the old model. Those that its file lacks come from the new one."""
     by_length = {len(m.sources): m for m in moves.tensors.values() if m.kind == "units"}
     found = {}
@@ -39,7 +41,7 @@ def old_tensors(probe: Probe, old: Tensors, converted: Tensors, moves: Moves) ->
 
 
 def difference(
-    probe: Probe, old: Tensors, converted: Tensors, moves: Moves, numbers: Collection[int]
+    probe: ModelProbe, old: Tensors, converted: Tensors, moves: Moves, numbers: Collection[int]
 ) -> float | None:
     """Return the largest difference in the old outputs, as a share of the largest of them.
 
@@ -77,7 +79,7 @@ def gap(wanted: Tensor, found: Tensor) -> float:
     return float(share.nan_to_num(inf, inf))
 
 
-def _run_old(probe: Probe, tensors: Tensors, moves: Moves) -> list[list[Tensor]] | None:
+def _run_old(probe: ModelProbe, tensors: Tensors, moves: Moves) -> list[list[Tensor]] | None:
     draws = [list(each) for each in probe.draws]
     for site, move in moves.sites.items():
         for draw in draws if site.is_input else ():

@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterator, Mapping
 import torch
 from torch import Tensor
 
-from hetertrain._task.conversion.axes import Move
+from hetertrain._task.conversion.axes import AxisMove
 from hetertrain._task.conversion.comparing import gap
-from hetertrain._task.conversion.probe import Axis, Probe, Tensors
+from hetertrain._task.conversion.probe import Axis, ModelProbe, Tensors
 
 CLASS_MARGIN = 2.0
 """A new class's logit begins this far below the mean of the old classes' logits."""
@@ -28,7 +28,7 @@ DIRECTIONS = ("weight.original1", "weight_v")
 
 
 def place(
-    built: Tensors, old: Tensors, moves: Mapping[Axis, Move], weights: Collection[str]
+    built: Tensors, old: Tensors, moves: Mapping[Axis, AxisMove], weights: Collection[str]
 ) -> dict[str, Tensor]:
     """Return all of a model's tensors, with the old entries in their new places.
 
@@ -51,13 +51,16 @@ def place(
 
 
 def refresh(
-    probe: Probe, tensors: dict[str, Tensor], moves: Mapping[Axis, Move], logits: Collection[int]
-) -> dict[Axis, Move]:
+    probe: ModelProbe,
+    tensors: dict[str, Tensor],
+    moves: Mapping[Axis, AxisMove],
+    logits: Collection[int],
+) -> dict[Axis, AxisMove]:
     """Give fresh values to the new entries whose values do not affect any output, in place.
 
     Return the axes whose new entries must stay 0. Tensors are tried in the order of their use, so
     that a unit gets its incoming weights, and then the outgoing ones are seen to matter.
-    ``logits`` is as in ``Probe.run``.
+    ``logits`` is as in ``ModelProbe.run``.
     """
     order = {name: place for place, name in enumerate(probe.used)}
     wanted, silent = list(_outputs(probe, tensors, logits)), {}
@@ -74,7 +77,7 @@ def refresh(
     return silent
 
 
-def add_noise(built: Tensors, tensors: dict[str, Tensor], silent: Mapping[Axis, Move]) -> None:
+def add_noise(built: Tensors, tensors: dict[str, Tensor], silent: Mapping[Axis, AxisMove]) -> None:
     """Tell new units apart whose weights have all stayed 0, as they do before a LayerNorm."""
     for (name, axis), move in silent.items():
         if move.kind == "units":
@@ -82,7 +85,9 @@ def add_noise(built: Tensors, tensors: dict[str, Tensor], silent: Mapping[Axis, 
             tensors[name] = _with_fresh(tensors[name], noisy, axis, move)
 
 
-def fill_classes(built: Tensors, tensors: dict[str, Tensor], moves: Mapping[Axis, Move]) -> None:
+def fill_classes(
+    built: Tensors, tensors: dict[str, Tensor], moves: Mapping[Axis, AxisMove]
+) -> None:
     """Give new classes the mean of the old ones' weights, and a lower bias, in place.
 
     The mean of logits never exceeds their maximum, so a new class wins on no input at first.
@@ -98,7 +103,7 @@ def fill_classes(built: Tensors, tensors: dict[str, Tensor], moves: Mapping[Axis
 
 
 def silence(
-    probe: Probe, tensors: dict[str, Tensor], new: Collection[str], old: Collection[str]
+    probe: ModelProbe, tensors: dict[str, Tensor], new: Collection[str], old: Collection[str]
 ) -> list[str]:
     """Zero the last layer of each new side branch, such as a residual block; name those layers.
 
@@ -118,10 +123,10 @@ def silence(
     return silenced
 
 
-def _with_fresh(tensor: Tensor, fresh: Tensor, axis: int, move: Move) -> Tensor:
+def _with_fresh(tensor: Tensor, fresh: Tensor, axis: int, move: AxisMove) -> Tensor:
     entries = (move.index < 0).nonzero()[:, 0]
     return tensor.index_copy(axis, entries, fresh.index_select(axis, entries))
 
 
-def _outputs(probe: Probe, tensors: Tensors, logits: Collection[int]) -> Iterator[Tensor]:
+def _outputs(probe: ModelProbe, tensors: Tensors, logits: Collection[int]) -> Iterator[Tensor]:
     return (output for draw in probe.draws for output in probe.run(tensors, draw, logits))

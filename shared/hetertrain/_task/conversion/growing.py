@@ -9,9 +9,15 @@ import torch
 from torch import Tensor
 
 from hetertrain._task.conversion import comparing, filling, widths
-from hetertrain._task.conversion.axes import OWN_CONVERSION, AxisSearch, Move, Moves, changed_axes
+from hetertrain._task.conversion.axes import (
+    OWN_CONVERSION,
+    AxisMove,
+    AxisSearch,
+    Moves,
+    changed_axes,
+)
 from hetertrain._task.conversion.matching import Match
-from hetertrain._task.conversion.probe import STATISTICS, Axis, Probe, Tensors
+from hetertrain._task.conversion.probe import STATISTICS, Axis, ModelProbe, Tensors
 from hetertrain._task.conversion.report import HOOK, NAMES_SHOWN, Conversion, refusal
 from hetertrain._task.interface import Task
 from hetertrain._task.names import Names
@@ -25,7 +31,7 @@ class Growth:
     """Converts the matched tensors of an old model."""
 
     def __init__(
-        self, task: Task, probe: Probe, match: Match, frozen: Mapping[str, Fingerprint]
+        self, task: Task, probe: ModelProbe, match: Match, frozen: Mapping[str, Fingerprint]
     ) -> None:
         """``frozen`` has the fingerprints of the old model's tensors that its file may lack."""
         self._task, self._probe, self._match, self._frozen = task, probe, match, frozen
@@ -126,7 +132,7 @@ class Growth:
                 if move.kind == "signals" and tensors[name].numel() == site.length:
                     self._probe.add_draws(site, tensors[name])
 
-    def _check_learns(self, muted: Mapping[Axis, Move]) -> None:
+    def _check_learns(self, muted: Mapping[Axis, AxisMove]) -> None:
         """Refuse new signals, classes or units that only frozen weights could bring into effect."""
         named = self._probe.model.named_parameters()
         trained = {name.replace(COMPILED, "") for name, each in named if each.requires_grad}

@@ -14,7 +14,7 @@ from math import comb, inf, log
 import torch
 from torch import Tensor, nn
 
-from hetertrain._task.conversion.probe import Probe, Tensors
+from hetertrain._task.conversion.probe import ModelProbe, Tensors
 from hetertrain._task.conversion.report import HOOK, NAMES_SHOWN, refusal
 from hetertrain._task.interface import Task
 from hetertrain._task.tensors import is_plain, state_of
@@ -96,7 +96,7 @@ def match_tensors(task: Task, model: nn.Module, layout: ParameterLayout, old: Te
 
 
 def with_branches_moved(
-    probe: Probe, old: Tensors, before: Sequence[str], now: Sequence[str]
+    probe: ModelProbe, old: Tensors, before: Sequence[str], now: Sequence[str]
 ) -> dict[str, Tensor]:
     """Renumber the old layers of each list that has one layer for each signal, by their names.
 

@@ -48,7 +48,7 @@ class ModelAxis:
     length: int
 
 
-class Probe:
+class ModelProbe:
     """A model in eval mode, with random inputs. No method changes the model's tensors."""
 
     def __init__(self, model: nn.Module, inputs: Any) -> None:
@@ -185,7 +185,7 @@ class Probe:
 
 
 @contextmanager
-def probing(model: nn.Module, inputs: Any) -> Iterator[Probe]:
+def probing(model: nn.Module, inputs: Any) -> Iterator[ModelProbe]:
     """Give a probe of a model, and afterwards restore the modes of its layers."""
     with ExitStack() as undo:
         for module in model.modules():
@@ -198,7 +198,7 @@ def probing(model: nn.Module, inputs: Any) -> Iterator[Probe]:
         is_compiled = any(COMPILED in name for name in model.state_dict())
         if is_compiled:
             undo.enter_context(torch.compiler.set_stance("force_eager"))
-        yield Probe(model.eval(), inputs)
+        yield ModelProbe(model.eval(), inputs)
 
 
 class _Watch(TorchFunctionMode):

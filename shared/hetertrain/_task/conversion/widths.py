@@ -12,7 +12,7 @@ from itertools import islice, product
 
 from torch import nn
 
-from hetertrain._task.conversion.axes import Move
+from hetertrain._task.conversion.axes import AxisMove
 from hetertrain._task.conversion.probe import Axis
 from hetertrain._task.conversion.report import HOOK, refusal
 from hetertrain._task.tensors import COMPILED
@@ -22,7 +22,7 @@ Lengths = tuple[int, int]
 """Of an axis in the old and in the new model."""
 
 
-def proposals(model: nn.Module, changed: Mapping[Axis, Lengths]) -> Iterator[dict[Axis, Move]]:
+def proposals(model: nn.Module, changed: Mapping[Axis, Lengths]) -> Iterator[dict[Axis, AxisMove]]:
     """Yield moves for all ``changed`` axes, the most likely first.
 
     Raises:
@@ -70,7 +70,7 @@ def _gates(model: nn.Module, axis: Axis) -> int:
     return 3 if is_stacked or isinstance(module, nn.GRU | nn.GRUCell) else 1
 
 
-def _moves(lengths: Lengths, gates: int, layers: Collection[Lengths]) -> Iterator[Move]:
+def _moves(lengths: Lengths, gates: int, layers: Collection[Lengths]) -> Iterator[AxisMove]:
     old, new = lengths
     yield _joined([(old // gates, new // gates)] * gates)
     for part in sorted(layers) if gates == 1 else ():
@@ -81,11 +81,11 @@ def _moves(lengths: Lengths, gates: int, layers: Collection[Lengths]) -> Iterato
             yield _joined([part, rest])
 
 
-def _joined(parts: Sequence[Lengths]) -> Move:
+def _joined(parts: Sequence[Lengths]) -> AxisMove:
     """Return the move of an axis whose parts each grow at their end."""
     sources: list[int] = []
     start = 0
     for old, new in parts:
         sources += [*range(start, start + old), *[-1] * (new - old)]
         start += old
-    return Move("units", tuple(sources), start)
+    return AxisMove("units", tuple(sources), start)

@@ -55,7 +55,7 @@ _VALIDATION_READERS = (
 """Through these hooks, the validation after an epoch can affect training."""
 
 
-class Fit:
+class LightningFit:
     """Lightning's trainer for one node or for the cloud, with its data and its counters."""
 
     data: Data

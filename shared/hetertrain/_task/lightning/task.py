@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     import torch
     from torch import nn
 
-    from hetertrain._task.lightning.fit import Fit
+    from hetertrain._task.lightning.fit import LightningFit
 
 
 class LightningTask(Task):
@@ -47,7 +47,7 @@ class LightningTask(Task):
     """The names of refused hooks that the module can do without, such as ``("on_fit_end",)``."""
     _schedulers: Sequence[object] = ()
     """The node's trainer finds the schedulers here, and lets them continue."""
-    _fit: Fit | None = None
+    _fit: LightningFit | None = None
     """The fit of the node that trains, or else that of the cloud."""
 
     def __init_subclass__(cls) -> None:
@@ -159,9 +159,12 @@ class LightningTask(Task):
         return self._current.example()
 
     def _complete_model(self, model: nn.Module, node: Node | None) -> None:
-        from hetertrain._task.lightning.fit import Fit
+        from hetertrain._task.lightning.fit import LightningFit
 
-        fit, names = Fit(model, self.trainer_options, self.ignored_hooks), set(model.state_dict())
+        fit, names = (
+            LightningFit(model, self.trainer_options, self.ignored_hooks),
+            set(model.state_dict()),
+        )
         fit.set_up(node, self.data)
         if node is not None and (built := names ^ set(model.state_dict())):
             self._fit_of(None).require_setup(", ".join(sorted(built)[:3]))
@@ -170,15 +173,15 @@ class LightningTask(Task):
             self._fit = fit
 
     @cached_property
-    def _fits(self) -> dict[object, Fit]:
+    def _fits(self) -> dict[object, LightningFit]:
         """The fits by node. None goes stale, because changed data gets a new task object."""
         return {}
 
     @property
-    def _current(self) -> Fit:
+    def _current(self) -> LightningFit:
         return self._fit or self._fit_of(None)
 
-    def _fit_of(self, node: Node | None) -> Fit:
+    def _fit_of(self, node: Node | None) -> LightningFit:
         from torch import nn
 
         from hetertrain._task.device import forked_rng

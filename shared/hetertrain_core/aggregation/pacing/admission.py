@@ -17,7 +17,7 @@ moves in a small fleet would be a message to every gateway."""
 
 
 @dataclass(slots=True)
-class Admission:
+class AdmissionBucket:
     """A token bucket whose rate may change. It starts full, and a turn takes one token."""
 
     _per_second: float = 0.0

@@ -11,7 +11,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from hetertrain_core.learning.policy import HOLD_SECONDS
-from hetertrain_core.protocol.messages import GATEWAY_ROLE, NodeState, Outcome, Verdict
+from hetertrain_core.protocol.messages import GATEWAY_ROLE, NodeState, UpdateOutcome, Verdict
 
 
 @dataclass(slots=True)
@@ -42,7 +42,7 @@ class Clocks:
         """Count an update. A refused one counts too, or one broken vehicle would stop all."""
         node = verdict.node
         self._withheld.pop(node, None)
-        if node in self._clocks and verdict.outcome is not Outcome.DUPLICATE:
+        if node in self._clocks and verdict.outcome is not UpdateOutcome.DUPLICATE:
             self._set(node, self._clocks[node] + 1)
         if self._is_ahead(node):
             self._withheld[node] = verdict, now + HOLD_SECONDS

@@ -26,7 +26,7 @@ CHANGE_MAX = 100.0
 """A loss counts as changed by at most this factor, because it may be zero or change its sign."""
 
 
-class Evidence(NamedTuple):
+class ProgressEvidence(NamedTuple):
     """What a merged update says about the job's progress. The fields are those of ``Update``."""
 
     node: str
@@ -45,7 +45,7 @@ class _Sign(NamedTuple):
 
 
 @dataclass(slots=True)
-class Progress:
+class JobProgress:
     """One job's record. All public fields except ``recipe`` survive a restart."""
 
     terms: str = ""
@@ -105,7 +105,7 @@ class Progress:
             self.gain, self.num_flat, self.opened_at = 0.0, 0, self.age
             self.trusts_results, self._has_results, self._shares = True, False, {}
 
-    def on_update(self, update: Evidence, fleet: int, *, is_together: bool) -> None:
+    def on_update(self, update: ProgressEvidence, fleet: int, *, is_together: bool) -> None:
         """Take an update of one of ``fleet`` nodes."""
         rules = self.recipe.stopping
         if not self.is_settled:
@@ -128,7 +128,7 @@ class Progress:
         if self.age - self.opened_at >= length and len(self.sums) >= quorum:
             self._close_window(quorum)
 
-    def _has_woken(self, update: Evidence, fleet: int) -> bool:
+    def _has_woken(self, update: ProgressEvidence, fleet: int) -> bool:
         """Tell whether most of the latest updates are from renewed data, or from harder data."""
         rules, recent = self.recipe.stopping, self._recent
         counts = Counter(each.node for each in recent)
@@ -192,7 +192,7 @@ class Progress:
         return {name: getattr(self, name) for name in _KEPT}
 
     @classmethod
-    def from_plain(cls, plain: Mapping[str, Any], terms: str, recipe: Recipe) -> Progress:
+    def from_plain(cls, plain: Mapping[str, Any], terms: str, recipe: Recipe) -> JobProgress:
         """Continue the record that ``to_plain`` returned, unless it is of other ``terms``."""
         kept = plain.keys() & _KEPT if plain.get("terms") == terms else ()
         given: dict[str, Any] = {"terms": terms, "recipe": recipe}
@@ -204,4 +204,4 @@ def _is_confirmed(signs: Iterable[_Sign], fleet: int) -> bool:
     return len({each.node for each in signs}) >= min(2, quorum_of(fleet))
 
 
-_KEPT = [name for name in Progress.__annotations__ if name[0] != "_" and name != "recipe"]
+_KEPT = [name for name in JobProgress.__annotations__ if name[0] != "_" and name != "recipe"]

@@ -22,10 +22,10 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import astuple, dataclass, field, replace
 from math import ceil, inf
 
-from hetertrain_core.aggregation.pacing.admission import Admission, Headcount
+from hetertrain_core.aggregation.pacing.admission import AdmissionBucket, Headcount
 from hetertrain_core.aggregation.pacing.budget import Budget, Spending
 from hetertrain_core.aggregation.pacing.meeting import Meeting
-from hetertrain_core.aggregation.pacing.progress import Evidence, Progress
+from hetertrain_core.aggregation.pacing.progress import JobProgress, ProgressEvidence
 from hetertrain_core.aggregation.pacing.roster import Member, Roster, Votes, quorum_of
 from hetertrain_core.learning import algorithm
 from hetertrain_core.learning.recipe import DAY, HOUR, RECIPE, Recipe, Schedule
@@ -105,7 +105,7 @@ class Turns:
     merges_chains: bool = field(default=False, init=False)
     """Passed on to gateways, as in ``Invitation``."""
     roster: Roster = field(default_factory=Roster, init=False)
-    progress: Progress = field(default_factory=Progress, init=False)
+    progress: JobProgress = field(default_factory=JobProgress, init=False)
     """Only the cloud's gets evidence."""
     spending: Spending = field(default_factory=Spending, init=False)
     epoch: float | None = field(default=None, init=False)
@@ -120,7 +120,7 @@ class Turns:
     _meeting: Meeting = field(default_factory=Meeting)
     _plateau_at: float | None = None
     _review_after: float = -inf
-    _admission: Admission = field(default_factory=Admission)
+    _admission: AdmissionBucket = field(default_factory=AdmissionBucket)
     _turns_max: int = 0
     """This cell's share of the turns that may run at once."""
     _num_relayed: int = 0
@@ -163,7 +163,7 @@ class Turns:
         """The cloud's verdict that the job has stopped improving."""
         return (self.above or self.progress).is_settled
 
-    def on_evidence(self, updates: Iterable[Evidence], now: float) -> None:
+    def on_evidence(self, updates: Iterable[ProgressEvidence], now: float) -> None:
         """Judge the job's progress by merged updates."""
         before, is_together = self._verdicts, self._meeting.is_together or not self.steps
         # A fleet stays together during an outage, but the nodes that remain are not all of it.
@@ -174,7 +174,7 @@ class Turns:
             self._changed(now)
 
     def on_result(self, gain: float, now: float) -> None:
-        """Judge the job's progress by a held-out result, as ``Progress.on_result`` does."""
+        """Judge the job's progress by a held-out result, as ``JobProgress.on_result`` does."""
         before = self._verdicts
         self.progress.on_result(gain)
         if self._verdicts != before:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain_core.learning.batch_norm.reports import EPSILON, Batches, Values, mean_ratio
+from hetertrain_core.learning.batch_norm.reports import EPSILON, LayerInputs, Values, mean_ratio
 from hetertrain_core.learning.recipe import BatchNorm
 
 NEIGHBOURS = 3
@@ -35,16 +35,16 @@ SPARSE_SHARE = 0.2
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class LayerSample:
     """One report on one layer."""
 
     node: str
-    batches: Batches
+    batches: LayerInputs
     threshold: float
     """From this ratio on, it counts as unlike the others."""
 
 
-def unlike_ratio(samples: Sequence[Sample], rules: BatchNorm) -> float:
+def unlike_ratio(samples: Sequence[LayerSample], rules: BatchNorm) -> float:
     """Return the variance between nodes over that within one, as a median of the unlike samples.
 
     The ``samples`` are in their order of arrival. The result is 0 if the unlike ones are too few,
@@ -57,9 +57,9 @@ def unlike_ratio(samples: Sequence[Sample], rules: BatchNorm) -> float:
     return median(ratio for _, ratio in unlike) if total >= rules.unlike_reports else 0.0
 
 
-def _ratio(samples: Sequence[Sample], index: int) -> float:
+def _ratio(samples: Sequence[LayerSample], index: int) -> float:
     """Compare a sample with the nodes that are nearest in time, whose weights were most alike."""
-    own, nearest = samples[index].batches, dict[str, Batches]()
+    own, nearest = samples[index].batches, dict[str, LayerInputs]()
     for place in sorted(range(len(samples)), key=lambda each: abs(each - index)):
         nearest.setdefault(samples[place].node, samples[place].batches)
     # Chance explains the mean of the two noises. As much again is a margin for small batches.
@@ -71,7 +71,7 @@ def _ratio(samples: Sequence[Sample], index: int) -> float:
     return median_low(ratios) if len(nearest) >= NODES_MIN else 0.0
 
 
-def fleet_statistics(nodes: Sequence[Batches], rules: BatchNorm) -> tuple[Values, Values]:
+def fleet_statistics(nodes: Sequence[LayerInputs], rules: BatchNorm) -> tuple[Values, Values]:
     """Return the mean and the variance that a batch of the usual nodes' data would have.
 
     Running statistics would not do. They follow the last few nodes, and lack the variance between
@@ -93,7 +93,7 @@ def fleet_statistics(nodes: Sequence[Batches], rules: BatchNorm) -> tuple[Values
     return pool.mean, np.minimum(variance, VARIANCE_MAX)
 
 
-def misfit(nodes: Sequence[Batches], fixed: Batches, rules: BatchNorm) -> str:
+def misfit(nodes: Sequence[LayerInputs], fixed: LayerInputs, rules: BatchNorm) -> str:
     """Say how a layer's ``fixed`` statistics miss the usual nodes' data; empty: they do not.
 
     Args:
@@ -107,7 +107,7 @@ def misfit(nodes: Sequence[Batches], fixed: Batches, rules: BatchNorm) -> str:
     varies, is_usual = pool.variances > QUIET, ~pool.is_outlier
     is_sparse = (varies & is_usual).any(0) & ((~varies & is_usual).mean(0) >= SPARSE_SHARE)
     mean, variance = np.where(is_sparse, (fixed.mean, fixed.variance), (pool.mean, pool.variance))
-    found = Batches(mean, variance, is_raw=is_raw)
+    found = LayerInputs(mean, variance, is_raw=is_raw)
     if (channel := misfitting_channel(found, fixed)) is None:
         return ""
     held, seen = (
@@ -116,7 +116,7 @@ def misfit(nodes: Sequence[Batches], fixed: Batches, rules: BatchNorm) -> str:
     return f"channel {channel} is normalised as {held}, but most vehicles measure {seen}"
 
 
-def misfitting_channel(found: Batches, fixed: Batches) -> int | None:
+def misfitting_channel(found: LayerInputs, fixed: LayerInputs) -> int | None:
     """Return a channel in which ``fixed`` statistics are far from those ``found``, if any.
 
     Each raw input counts by itself. After trained weights, three quarters of the channels must be
@@ -145,7 +145,7 @@ class _Pool(NamedTuple):
     is_outlier: NDArray[np.bool_]
 
     @classmethod
-    def of(cls, nodes: Sequence[Batches], rules: BatchNorm) -> _Pool:
+    def of(cls, nodes: Sequence[LayerInputs], rules: BatchNorm) -> _Pool:
         means, variances = np.stack([(each.mean, each.variance) for each in nodes], axis=1)
         between = (means - np.median(means, axis=0)) ** 2
         # The limit comes from medians alone, which no minority can move beyond the others' values.

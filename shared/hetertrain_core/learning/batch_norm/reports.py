@@ -30,7 +30,7 @@ Values = NDArray[np.float64]
 
 
 @dataclass(frozen=True, slots=True)
-class Batches:
+class LayerInputs:
     """The inputs of one layer on one node. Both arrays have the shape ``(channels,)``."""
 
     mean: Values
@@ -41,7 +41,7 @@ class Batches:
     """Whether no trained weight has shaped them. It is sent ``WHILE_FIXED``, in place of noise."""
 
 
-Report = Mapping[str, Batches | None]
+Report = Mapping[str, LayerInputs | None]
 """By name, the layers that were measured. All are None if the model's own statistics fit them."""
 
 
@@ -85,6 +85,6 @@ def decode_report(content: bytes, layers: Sequence[Layer]) -> Report:
         ):
             return {}
         noise, is_raw = (0.0, head > 0) if content.startswith(WHILE_FIXED) else (head, False)
-        report[layer.name] = Batches(mean.astype(float), variance.astype(float), noise, is_raw)
+        report[layer.name] = LayerInputs(mean.astype(float), variance.astype(float), noise, is_raw)
         start += 4 + channels.nbytes
     return report

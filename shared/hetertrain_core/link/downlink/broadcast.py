@@ -30,7 +30,7 @@ from hetertrain_core.learning.batch_norm.layers import is_fixed
 from hetertrain_core.learning.layout import Vector
 from hetertrain_core.learning.recipe import RECIPE, Recipe
 from hetertrain_core.learning.tiers import SMALL_BYTES, Tier
-from hetertrain_core.link.bursts import BURST_BYTES, Bursts, Offer
+from hetertrain_core.link.bursts import BURST_BYTES, Bursts, ContentOffer
 from hetertrain_core.link.downlink.tier_feed import TierFeed, VersionKey
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.exchanges.model_content import head_of, whole_content
@@ -393,7 +393,7 @@ class Broadcaster:
         feed.behind.update(dict.fromkeys(behind[at_once:]))
         feed.serve_at = now + SERVE_SECONDS
 
-    def _head_for(self, feed: TierFeed, node: str, now: float) -> Offer:
+    def _head_for(self, feed: TierFeed, node: str, now: float) -> ContentOffer:
         """Return the head of a model for a node to rebuild: the one it has begun, if possible."""
         assert feed.held is not None, "the tier holds a model"
         begun = self._followers[node].rebuilding
@@ -421,7 +421,7 @@ class Broadcaster:
         follower.served_until = now + transfer_timeout_seconds(feed.tier.seconds_for(num_bytes))
         feed.behind.pop(node, None)
 
-    def _snapshot(self, feed: TierFeed, now: float) -> Offer:
+    def _snapshot(self, feed: TierFeed, now: float) -> ContentOffer:
         """Return a whole model from which differences go on, made now if there is none."""
         assert feed.held is not None, "the tier holds a model"
         if not feed.offers_snapshot:
@@ -431,7 +431,7 @@ class Broadcaster:
         assert feed.snapshot is not None, "it is on offer now"
         return feed.snapshot
 
-    def _give(self, feed: TierFeed, node: str, offer: Offer, now: float) -> None:
+    def _give(self, feed: TierFeed, node: str, offer: ContentOffer, now: float) -> None:
         """Offer a content to one node, with its first chunks unless it is fetching them already.
 
         A node asks for more after each window, so a repeated window would double all later ones.
@@ -474,7 +474,7 @@ class Broadcaster:
         self._send_to(feed, node, offer, missing, now)
 
     def _send_to(
-        self, feed: TierFeed, node: str, offer: Offer, indices: Sequence[int], now: float
+        self, feed: TierFeed, node: str, offer: ContentOffer, indices: Sequence[int], now: float
     ) -> None:
         window = indices[: feed.tier.window_chunks]
         self._publish(topics.inbox(node), offer, window)
@@ -607,7 +607,7 @@ class Broadcaster:
         feed.is_scaled |= encoded.decoded.scales is not None
         return encoded.decoded.applied_to(feed.held.vector), encoded.payload
 
-    def _offer(self, feed: TierFeed, content: SplitBytes, base: str, due_at: float) -> Offer:
+    def _offer(self, feed: TierFeed, content: SplitBytes, base: str, due_at: float) -> ContentOffer:
         """Wrap up a content that leads to what the tier holds."""
         self._seq += 1
         begin = Begin(
@@ -617,7 +617,7 @@ class Broadcaster:
             chunk_bytes=chunk_bytes_for(feed.tier.chunk_bytes, self.packet_bytes_max),
             digest=content.digest(),
         )
-        return Offer(begin, content, base, feed.digest, due_at)
+        return ContentOffer(begin, content, base, feed.digest, due_at)
 
     def _go_on(self, feed: TierFeed, now: float) -> None:
         """Send the next burst of a broadcast, if it is time; what is short is one burst."""
@@ -650,7 +650,7 @@ class Broadcaster:
             feed.snapshot_until = feed.free_at + self.heartbeat_seconds
             feed.snapshot_airtime = airtime
 
-    def _publish(self, topic: str, offer: Offer, indices: Sequence[int]) -> None:
+    def _publish(self, topic: str, offer: ContentOffer, indices: Sequence[int]) -> None:
         """Send chunks of a content."""
         assert self.model is not None, "what is on offer is a version"
         num_bytes = 0

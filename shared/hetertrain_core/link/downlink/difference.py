@@ -37,7 +37,7 @@ class Difference:
 
 
 @dataclass(slots=True)
-class Settled:
+class SettledTensors:
     """Finds the tensors that have stopped moving, and that a tier holds to within their last grid.
 
     Sending their remainder would refine the grid without end, and each halving costs every node

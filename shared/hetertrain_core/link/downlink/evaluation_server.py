@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from hetertrain_core.aggregation.pacing.roster import Votes
-from hetertrain_core.codec.planes import Source
+from hetertrain_core.codec.planes import PlaneSource
 from hetertrain_core.evaluation.evaluation import Result
 from hetertrain_core.evaluation.messages import (
     Blob,
@@ -55,7 +55,7 @@ class EvaluationServer:
     )
     """Signed plans and their digests, by what a node owes; None stands for the sampled plan."""
     _told: dict[str, tuple[str, float]] = field(default_factory=dict)
-    _sources: dict[str, Source] = field(default_factory=dict)
+    _sources: dict[str, PlaneSource] = field(default_factory=dict)
     _asking: dict[str, FileRequest | PlaneRequest] = field(default_factory=dict)
     _serve_at: float = 0.0
     _is_new: bool = False
@@ -70,7 +70,7 @@ class EvaluationServer:
         if self.plan is not None and plan.candidates != self.plan.candidates:
             self._asked.clear()
         self.plan, self._blobs, self._variants = plan, dict(blobs), {}
-        self._sources = {n: self._sources.get(n) or Source(b.vector) for n, b in blobs.items()}
+        self._sources = {n: self._sources.get(n) or PlaneSource(b.vector) for n, b in blobs.items()}
         self._answered = {c: self._answered.get(c, set()) for c in plan.candidates}
 
     def note(self, results: Iterable[Result]) -> None:

@@ -15,10 +15,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from math import inf
 
-from hetertrain_core.codec.planes import Source
+from hetertrain_core.codec.planes import PlaneSource
 from hetertrain_core.learning.tiers import Tier
-from hetertrain_core.link.bursts import Bursts, Offer
-from hetertrain_core.link.downlink.difference import Settled
+from hetertrain_core.link.bursts import Bursts, ContentOffer
+from hetertrain_core.link.downlink.difference import SettledTensors
 from hetertrain_core.link.downlink.readers import Readers
 from hetertrain_core.protocol.model import Checkpoint
 
@@ -34,8 +34,8 @@ VersionKey = tuple[str, int, int]
 class Pinned:
     """A model of the tier that nodes are rebuilding."""
 
-    head: Offer
-    source: Source
+    head: ContentOffer
+    source: PlaneSource
     used_at: float
 
 
@@ -68,20 +68,20 @@ class TierFeed:
     """The broadcast that is under way."""
     sync: int | None = None
     """The next broadcast is due at once, and ends this synchronisation."""
-    sent_snapshot: Offer | None = None
+    sent_snapshot: ContentOffer | None = None
     """The last whole model that was broadcast, for those who miss chunks of it."""
-    snapshot: Offer | None = None
+    snapshot: ContentOffer | None = None
     """What they are given, while somebody takes it."""
     snapshot_used_at: float = 0.0
     pinned: dict[str, Pinned] = field(default_factory=dict)
     """By digest, the oldest first."""
     readers: Readers = field(default_factory=Readers)
-    settled: Settled = field(default_factory=Settled)
+    settled: SettledTensors = field(default_factory=SettledTensors)
     is_relayed: bool = False
     """The last difference went to a gateway."""
     is_scaled: bool = False
     """Some of the differences may be unreadable for ``readers``."""
-    _differences: dict[str, Offer] = field(default_factory=dict)
+    _differences: dict[str, ContentOffer] = field(default_factory=dict)
     """By the model that each leads on from, the oldest first."""
     _bytes: int = 0
 
@@ -89,7 +89,7 @@ class TierFeed:
         """Note what the tier's nodes hold from now on."""
         self.held, self.digest, self.newest = checkpoint, digest, newest
 
-    def remember(self, difference: Offer) -> None:
+    def remember(self, difference: ContentOffer) -> None:
         """Keep a difference that was broadcast, and as many before as one model has bytes.
 
         A budget that holds no value gives a difference that leads nowhere; the next one from the
@@ -114,15 +114,15 @@ class TierFeed:
         if self.snapshot is not None and self.snapshot.model != self.digest:
             self.snapshot = None
 
-    def after(self, model: str) -> Offer | None:
+    def after(self, model: str) -> ContentOffer | None:
         """Return the difference that leads on from ``model``."""
         return self._differences.get(model)
 
-    def window_from(self, model: str, goal: str) -> list[Offer]:
+    def window_from(self, model: str, goal: str) -> list[ContentOffer]:
         """Return the differences since ``model`` that fit into one window of bytes together. They
         end at the model ``goal``, if they pass it.
         """
-        offers: list[Offer] = []
+        offers: list[ContentOffer] = []
         num_bytes = 0
         while model not in (goal, self.digest) and (offer := self.after(model)) is not None:
             num_bytes += len(offer.content)
@@ -146,12 +146,12 @@ class TierFeed:
             num_bytes, model = num_bytes + len(difference.content), difference.model
         return num_bytes / self.held.vector.nbytes if model == self.digest else inf
 
-    def pin(self, head: Offer, now: float) -> Pinned:
+    def pin(self, head: ContentOffer, now: float) -> Pinned:
         """Keep the tier's current model in memory while nodes rebuild it from ``head``."""
         assert self.held is not None, "the tier holds a model"
         if len(self.pinned) >= PINNED_MAX:
             del self.pinned[min(self.pinned, key=lambda model: self.pinned[model].used_at)]
-        self.pinned[self.digest] = Pinned(head, Source(self.held.vector), now)
+        self.pinned[self.digest] = Pinned(head, PlaneSource(self.held.vector), now)
         return self.pinned[self.digest]
 
     @property
@@ -164,7 +164,7 @@ class TierFeed:
         """Tell whether rebuilding is cheaper than the differences since ``model``."""
         return self.share_from(model) > REBUILD_SHARE + self.share_from(self.to_rebuild)
 
-    def find(self, seq: int) -> Offer | None:
+    def find(self, seq: int) -> ContentOffer | None:
         """Return what is on offer under this number."""
         heads = (each.head for each in self.pinned.values())
         offers = (self.snapshot, self.sent_snapshot, *heads, *self._differences.values())

@@ -12,7 +12,7 @@ from hetertrain_core.protocol.frames import HEAD, carries, unpack_as
 from hetertrain_core.protocol.messages import NodeState
 
 
-class Cause(StrEnum):
+class DownloadCause(StrEnum):
     """The reason for a download. Heartbeats list their counts in this order."""
 
     PACKAGE = "package"
@@ -25,8 +25,10 @@ class Cause(StrEnum):
 OTHER = "other"
 """The rest of the total: control messages, packet headers, and frames that nothing asked for."""
 _INBOX = {
-    **dict.fromkeys((2, 3, 91), Cause.CATCH_UP),  # Begin, Chunk and Planes
-    **dict.fromkeys((25, 26, 92), Cause.EVALUATION),  # EvaluationPlan, BlobChunk, CandidatePlanes
+    **dict.fromkeys((2, 3, 91), DownloadCause.CATCH_UP),  # Begin, Chunk and Planes
+    **dict.fromkeys(
+        (25, 26, 92), DownloadCause.EVALUATION
+    ),  # EvaluationPlan, BlobChunk, CandidatePlanes
 }
 """By the frame's kind."""
 
@@ -35,16 +37,16 @@ class ReceivedBytes:
     """The connection's thread counts; any other may read the counts, and replace ``files``."""
 
     def __init__(self) -> None:
-        self.files: Mapping[str, Cause] = {}
+        self.files: Mapping[str, DownloadCause] = {}
         """Why each file is being fetched."""
-        self._bytes = dict.fromkeys(Cause, 0)
+        self._bytes = dict.fromkeys(DownloadCause, 0)
 
     @property
     def counts(self) -> tuple[int, ...]:
-        """The bytes of each ``Cause``."""
+        """The bytes of each ``DownloadCause``."""
         return tuple(self._bytes.values())
 
-    def of(self, cause: Cause) -> int:
+    def of(self, cause: DownloadCause) -> int:
         """Return the bytes of one cause."""
         return self._bytes[cause]
 
@@ -53,9 +55,9 @@ class ReceivedBytes:
         if (cause := self._cause_of(topic, frame)) is not None:
             self._bytes[cause] += len(frame)
 
-    def _cause_of(self, topic: str, frame: bytes) -> Cause | None:
+    def _cause_of(self, topic: str, frame: bytes) -> DownloadCause | None:
         if topics.is_down(topic):
-            return Cause.VERSIONS
+            return DownloadCause.VERSIONS
         if len(frame) < HEAD.size:
             return None
         if not carries(frame, FileChunk):
@@ -68,11 +70,14 @@ class ReceivedBytes:
 
 def is_for_evaluation(frame: bytes) -> bool:
     """Tell whether a frame, which may be malformed, has a plan or a part of a candidate."""
-    return len(frame) >= HEAD.size and _INBOX.get(HEAD.unpack_from(frame)[2]) is Cause.EVALUATION
+    return (
+        len(frame) >= HEAD.size
+        and _INBOX.get(HEAD.unpack_from(frame)[2]) is DownloadCause.EVALUATION
+    )
 
 
 def by_cause(state: NodeState) -> dict[str, int] | None:
     """Split a heartbeat's ``bytes_down`` exactly; None: it has no counts, or impossible ones."""
-    counts = {cause.value: each for cause, each in zip(Cause, state.received, strict=False)}
+    counts = {cause.value: each for cause, each in zip(DownloadCause, state.received, strict=False)}
     rest = state.bytes_down - sum(counts.values())
     return counts | {OTHER: rest} if counts and rest >= 0 else None

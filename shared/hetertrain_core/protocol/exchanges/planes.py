@@ -22,9 +22,9 @@ from hetertrain_core.codec.planes import (
     FLOATS,
     INDEX,
     SEGMENT_VALUES,
-    Replica,
+    PlaneReplica,
+    PlaneSource,
     Segments,
-    Source,
     num_segments,
     stage_bytes,
 )
@@ -98,7 +98,7 @@ def segments_of(part: Part) -> Segments:
     return first + np.flatnonzero(np.unpackbits(np.frombuffer(mask, np.uint8), bitorder="little"))
 
 
-def check_request(request: PlaneRequest, source: Source) -> None:
+def check_request(request: PlaneRequest, source: PlaneSource) -> None:
     """Raise ``FrameError`` if a request names segments that do not exist, or asks for too much."""
     total = 0
     for part in request.parts:
@@ -111,7 +111,10 @@ def check_request(request: PlaneRequest, source: Source) -> None:
 
 
 def serve(
-    request: PlaneRequest, source: Source, publish: Callable[[str, Message], None], traffic: Traffic
+    request: PlaneRequest,
+    source: PlaneSource,
+    publish: Callable[[str, Message], None],
+    traffic: Traffic,
 ) -> int:
     """Answer a request that has passed ``check_request``; return the bytes of the payloads."""
     kind, total = CandidatePlanes if request.is_candidate else Planes, 0
@@ -131,7 +134,7 @@ class Fetch:
     """One model that a node is rebuilding."""
 
     model: str
-    replica: Replica
+    replica: PlaneReplica
     is_candidate: bool = False
     awaits_base: bool = False
     """Nothing is requested until the trainer has put the task's initial weights in the replica."""
@@ -155,7 +158,7 @@ class Fetch:
 
     def restart(self, model: str, first_stage: int = INDEX) -> None:
         """Begin again, from what the replica holds by now."""
-        self.model, self.replica = model, Replica(self.replica.vector, first_stage)
+        self.model, self.replica = model, PlaneReplica(self.replica.vector, first_stage)
         self.resume(0.0)
 
     def resume(self, at: float) -> None:
@@ -221,9 +224,9 @@ class Fetch:
         return self.replica.is_done
 
 
-def replica_of(base: Floats | None, memory: Memory) -> Replica:
+def replica_of(base: Floats | None, memory: Memory) -> PlaneReplica:
     """Return a replica in ``memory`` that starts from ``base``, if that has the same size."""
     if base is not None and base.size == memory.size:
         for run in runs(base.size):
             memory[run] = base[run]
-    return Replica(memory)
+    return PlaneReplica(memory)

@@ -30,7 +30,7 @@ Holds = Annotated[dict[SignalName, Annotated[float, Field(gt=0)]], Field(max_len
 Trips = Annotated[int, Field(ge=1, le=1000)]
 
 
-class Status(StrEnum):
+class RecordingStatus(StrEnum):
     """The status of a job's recording in a vehicle; stable, for programs."""
 
     ENOUGH = "enough"

@@ -102,7 +102,7 @@ class Window:
 
 
 @dataclass(slots=True)
-class Block:
+class ReportBlock:
     """The reports of a stretch of powered time, which begins with the first of them."""
 
     seconds: float = 0.0
@@ -116,9 +116,9 @@ class Block:
 class RecentError(BaseModel):
     """A vehicle's last blocks of reports for one release; plain data that survives restarts."""
 
-    blocks: list[Block] = []
+    blocks: list[ReportBlock] = []
     """The finished ones, the oldest first."""
-    filling: Block | None = None
+    filling: ReportBlock | None = None
     number: int = 0
     scatter: float = 0.0
     """The mean absolute difference between the means of neighbouring blocks."""
@@ -126,7 +126,7 @@ class RecentError(BaseModel):
 
     def add(self, value: float, *, is_finite: bool = True, weight: int = 1) -> None:
         """Count a report ``weight`` times."""
-        block = self.filling = self.filling or Block()
+        block = self.filling = self.filling or ReportBlock()
         if is_finite:
             block.num, block.total = block.num + weight, block.total + weight * value
         block.is_finite &= is_finite

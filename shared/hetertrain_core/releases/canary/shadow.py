@@ -162,7 +162,7 @@ def student(freedom: int) -> float:
 
 
 @dataclass(slots=True)
-class Batch:
+class PairSums:
     """The sums of both models' values over consecutive pairs."""
 
     num: int = 0
@@ -182,7 +182,7 @@ class Pairs(BaseModel):
     """The powered time since the first pair."""
     actives: Mean = Field(default_factory=Mean)
     differences: Mean = Field(default_factory=Mean)
-    batches: list[Batch] = []
+    batches: list[PairSums] = []
     """All but the last one have the same size."""
     counts: tuple[Detections, Detections] | None = None
     num_failed: int = 0
@@ -226,13 +226,15 @@ class Pairs(BaseModel):
             self.num_failed += 1
         return True
 
-    def _open_batch(self) -> Batch:
+    def _open_batch(self) -> PairSums:
         batches = self.batches
         if not batches or batches[-1].num == batches[0].num:
             if len(batches) == 2 * BATCHES:
                 halves = zip(batches[::2], batches[1::2], strict=True)
-                batches[:] = [Batch(a.num + b.num, a.new + b.new, a.old + b.old) for a, b in halves]
-            batches.append(Batch())
+                batches[:] = [
+                    PairSums(a.num + b.num, a.new + b.new, a.old + b.old) for a, b in halves
+                ]
+            batches.append(PairSums())
         return batches[-1]
 
     def pass_time(self, seconds: float) -> None:

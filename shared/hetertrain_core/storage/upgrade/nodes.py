@@ -31,7 +31,7 @@ from hetertrain_core.storage.store import LADDER
 from hetertrain_core.storage.upgrade import old_frames
 from hetertrain_core.storage.upgrade.formats import OLD_CODEC, OLD_INBOX, OLD_OUTBOX
 from hetertrain_core.storage.upgrade.old_codec import decode
-from hetertrain_core.storage.upgrade.old_frames import UNIT_CAPS, Frame
+from hetertrain_core.storage.upgrade.old_frames import UNIT_CAPS, OldFrame
 from hetertrain_core.storage.upgrade.old_stores import (
     CONVERTED,
     OldStore,
@@ -59,7 +59,9 @@ def convert_vehicle(directory: Path, job: str | None, page_bytes: int) -> None:
                     database.execute("INSERT INTO pending VALUES (?, ?, ?)", (seq, update, cells))
                 if progress is not None:
                     head = progress.head | {"layout": LAYOUT_OF_RUN}
-                    _write_vector(folder / _PROGRESS, Frame(progress.kind, head, progress.payload))
+                    _write_vector(
+                        folder / _PROGRESS, OldFrame(progress.kind, head, progress.payload)
+                    )
             is_taken = _has(database, outbox)
         sync(folder.parent)
         _finish(directory, [_PROGRESS], is_whole=is_taken and not outbox.is_damaged)
@@ -85,7 +87,7 @@ def convert_gateway(directory: Path, page_bytes: int) -> None:
             is_taken = _has(database, outbox)
         if (residual := _old_vector(directory / _RESIDUAL, outbox)) is not None:
             head = {"run_id": residual.head["lineage"], "seq": residual.head["seq"]}
-            _write_vector(directory / _RESIDUAL, Frame(_RESIDUAL_KIND, head, residual.payload))
+            _write_vector(directory / _RESIDUAL, OldFrame(_RESIDUAL_KIND, head, residual.payload))
         _convert_traffic(directory / "traffic.json")
         cache = [_MODEL] if _old_vector(directory / _MODEL, outbox) else []
         is_whole = is_taken and not (outbox.is_damaged or inbox.is_damaged)
@@ -142,14 +144,14 @@ def _floors(outbox: OldStore) -> dict[str, dict[str, object]]:
     return floors
 
 
-def _pending(outbox: OldStore) -> list[tuple[int, Frame, str]]:
+def _pending(outbox: OldStore) -> list[tuple[int, OldFrame, str]]:
     with _unless_damaged(outbox):
         rows = outbox.rows("SELECT seq, content, cells FROM pending")
-        return [(seq, Frame.read(content), cells) for seq, content, cells in rows]
+        return [(seq, OldFrame.read(content), cells) for seq, content, cells in rows]
     return []
 
 
-def _job_of(outbox: OldStore, progress: Frame | None, configured: str | None) -> str:
+def _job_of(outbox: OldStore, progress: OldFrame | None, configured: str | None) -> str:
     """All jobs shared one outbox: find the one that its work is of."""
     floors, runs = _floors(outbox), [frame.head["lineage"] for _, frame, _ in _pending(outbox)]
     jobs = [job for job, floor in floors.items() if floor["run_id"] in runs]
@@ -157,17 +159,17 @@ def _job_of(outbox: OldStore, progress: Frame | None, configured: str | None) ->
     return next(filter(None, [*jobs, configured, *reversed(floors)]), NO_JOB)
 
 
-def _old_vector(path: Path, outbox: OldStore) -> Frame | None:
+def _old_vector(path: Path, outbox: OldStore) -> OldFrame | None:
     """None: it is missing, damaged, or converted already."""
     with suppress(FileNotFoundError), _unless_damaged(outbox):
-        frame = Frame.read(path.read_bytes())
+        frame = OldFrame.read(path.read_bytes())
         return frame if frame.payload[0] == OLD_CODEC else None
     return None
 
 
-def _write_vector(path: Path, old: Frame) -> None:
+def _write_vector(path: Path, old: OldFrame) -> None:
     payload = b"".join(codec.whole(decode(old.payload)))
-    write_whole(path, (Frame(old.kind, old.head, payload).packed(),))
+    write_whole(path, (OldFrame(old.kind, old.head, payload).packed(),))
 
 
 def _convert_config(database: sqlite3.Connection, inbox: OldStore) -> dict[int, Statistics]:
@@ -175,7 +177,7 @@ def _convert_config(database: sqlite3.Connection, inbox: OldStore) -> dict[int, 
     statistics: dict[int, Statistics] = {}
     for (text,) in inbox.rows("SELECT text FROM notes WHERE name = 'model'"):
         with _unless_damaged(inbox):
-            old = Frame.read(base64.b64decode(text)).head
+            old = OldFrame.read(base64.b64decode(text)).head
             terms, statistics = (
                 old_frames.config_of(old),
                 old_frames.statistics_of(old["statistics"]),
@@ -198,7 +200,7 @@ def _convert_backlog(
 ) -> None:
     for (content,) in inbox.rows("SELECT content FROM records ORDER BY id"):
         with _unless_damaged(inbox):
-            frame = Frame.read(content)
+            frame = OldFrame.read(content)
             delta = decode(frame.payload)
             usual = statistics.get(frame.head["base_version"], Statistics())
             if not old_frames.was_refused(codec.Decoded(delta.size, delta), usual):
@@ -206,7 +208,7 @@ def _convert_backlog(
                 database.execute("INSERT INTO records VALUES (NULL, 0, ?)", (update,))
 
 
-def _encoded_partial(frame: Frame, statistics: Mapping[int, Statistics]) -> PartialSums:
+def _encoded_partial(frame: OldFrame, statistics: Mapping[int, Statistics]) -> PartialSums:
     """It has the residual in it, so it keeps its number: the cloud may have merged it already."""
     head, payloads = frame.head, []
     items = [Contribution(*item) for item in head["contributions"]]

@@ -26,7 +26,7 @@ _GROWTH_MAX, _EXACT_BYTES = 3, 4096
 
 
 @dataclass(frozen=True, slots=True)
-class Frame:
+class OldFrame:
     """A frame of protocol 1, with its header as plain data."""
 
     kind: int
@@ -34,7 +34,7 @@ class Frame:
     payload: bytes
 
     @classmethod
-    def read(cls, content: bytes) -> Frame:
+    def read(cls, content: bytes) -> OldFrame:
         """Take a frame apart; raises ``FrameError`` if the disk has damaged it."""
         if not is_intact(content):
             raise FrameError("digest", "a record was damaged on the disk")
@@ -61,7 +61,7 @@ def recode(vector: Vector, old_bytes: int) -> bytes:
     return codec.encode(vector, max(_GROWTH_MAX * old_bytes, _EXACT_BYTES), tensors=None).payload
 
 
-def update_of(frame: Frame, delta: Vector) -> Update:
+def update_of(frame: OldFrame, delta: Vector) -> Update:
     """Return an update under its own number, so that it still counts at most once."""
     same = ("node", "seq", "sync", "base_version", "examples", "steps", "integers")
     return Update(

@@ -29,7 +29,7 @@ _HANDSHAKE, _CERTIFICATE, _CERTIFICATE_VERIFY = 22, 11, 15
 _NOT_NOW = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
-class Relay:
+class TlsRelay:
     """One connection, from its handshake to its end."""
 
     def __init__(self, order: dict[str, Any]) -> None:
@@ -119,7 +119,7 @@ def _deliver_rest(agent: socket.socket, server: ssl.SSLSocket, up: bytes) -> Non
 def main() -> None:
     """Serve the connection that the first argument describes."""
     order = json.loads(sys.argv[1])
-    agent, relay = socket.socket(fileno=order["agent"]), Relay(order)
+    agent, relay = socket.socket(fileno=order["agent"]), TlsRelay(order)
     try:
         signal.alarm(order["seconds_max"])  # The agent may be killed while the TPM hangs.
         server = relay.shake_hands()

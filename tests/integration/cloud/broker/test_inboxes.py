@@ -17,7 +17,7 @@ from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.exchanges.files import FileRequest
 from hetertrain_core.protocol.frames import pack, unpack
 from hetertrain_core.protocol.link_events import Outgoing
-from hetertrain_core.protocol.messages import Invitation, Mode, Need, Outcome, Verdict
+from hetertrain_core.protocol.messages import Invitation, Mode, Need, UpdateOutcome, Verdict
 from hetertrain_core.transport import mqtt
 from hetertrain_edge.relay.cell_inboxes import CellInboxes
 from tests.support.builders import make_state
@@ -47,7 +47,7 @@ def vehicle(cell):
 )
 def test_a_vehicle_obeys_only_its_present_gateway(cell, topic, is_retained, obeys):
     car = vehicle(cell)
-    verdict = Verdict(node="car", seq=7, outcome=Outcome.MERGED)
+    verdict = Verdict(node="car", seq=7, outcome=UpdateOutcome.MERGED)
     for message in (Invitation(number=1000, mode=Mode.REST), verdict):
         car.take(mqtt.Received(topic, pack(message), is_retained=is_retained), 1.0)
     assert (OF_DEPOT in car.uplink.subscriptions) is (cell == "depot")

@@ -22,10 +22,10 @@ from hetertrain_cloud.cluster.lease import LEASE_SECONDS
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.shared_tables import (
     HISTORY,
-    Placement,
+    JobPlacement,
     StoredName,
     StoredObject,
-    Supervisor,
+    SupervisorRow,
 )
 from hetertrain_cloud.store import bucket
 from hetertrain_cloud.store.bucket import S3Bucket, StoreSettings
@@ -233,7 +233,7 @@ def pause_between_sends(fleet: Fleet, supervisor: int, aggregator: int) -> None:
     confirmation first, which lets the client send them and gives it no others.
     """
     with closing(Database(str(fleet.database_url))) as database, database.begin() as transaction:
-        transaction.get(Placement, "slope", with_for_update=True)
+        transaction.get(JobPlacement, "slope", with_for_update=True)
         os.kill(supervisor, signal.SIGSTOP)
         time.sleep(LEASE_SECONDS)
         os.kill(aggregator, signal.SIGSTOP)
@@ -244,7 +244,9 @@ def pause_between_sends(fleet: Fleet, supervisor: int, aggregator: int) -> None:
 def take_over_from_a_paused_aggregator(fleet: Fleet, s3: Seaweed) -> None:
     # The job goes to a supervisor that runs nothing, so whatever is sent is the old aggregator's.
     with closing(Database(str(fleet.database_url))) as database, database.begin() as transaction:
-        transaction.add(Supervisor(name="idle", volume="", seen_at=utc_now() + timedelta(days=1)))
+        transaction.add(
+            SupervisorRow(name="idle", volume="", seen_at=utc_now() + timedelta(days=1))
+        )
     heard = (topics.inbox("car-0"), topics.down("slope", topics.ANY, topics.ANY))
     listener, events = fleet.connect("car-0", *heard)
 

@@ -19,7 +19,7 @@ from hetertrain_cloud.control import alerts
 from hetertrain_cloud.control.access.pki.authority import Authority
 from hetertrain_cloud.control.access.pki.shared_authority import bind, open_authority
 from hetertrain_cloud.control.api.users import GUESS_SECONDS, GUESSES_MAX
-from hetertrain_cloud.control.db.tables import AuditHead, Installation, Job, RateLimit
+from hetertrain_cloud.control.db.tables import AuditHead, Job, RateLimit, SharedInstallation
 from hetertrain_cloud.control.nodes.events import Event
 from hetertrain_cloud.control.replicas import leader_requests, shared_limits
 from hetertrain_cloud.control.replicas.leadership import NotLeaderError
@@ -70,7 +70,7 @@ def test_a_leader_that_has_not_noticed_its_successor_writes_nothing(pair) -> Non
     with plane.leadership.fenced(1), plane.change("upkeep") as change:
         change.record("first", "job", "fleet")
     with pair[1].plane.database.begin() as transaction:
-        transaction.execute(update(Installation).values(term=2))
+        transaction.execute(update(SharedInstallation).values(term=2))
 
     assert plane.leadership.term == 1
     with plane.leadership.fenced(1), pytest.raises(NotLeaderError), plane.change("late") as change:

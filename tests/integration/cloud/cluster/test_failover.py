@@ -15,7 +15,7 @@ from sqlalchemy.exc import OperationalError
 from hetertrain_cloud.cluster.lease import LeaseError, take_lease
 from hetertrain_cloud.control.db import engines
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.tables import Installation
+from hetertrain_cloud.control.db.tables import SharedInstallation
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.server.leader.election import Election
 from tests.support.cloud.backups import backup_of
@@ -118,7 +118,7 @@ def test_a_standby_serves_backups_and_takes_writes_once_it_is_promoted(servers, 
             transaction.execute(select(1))
         standby.sql("SELECT pg_promote()")
         with database.begin() as transaction:  # PgBouncer still greets as a standby.
-            transaction.execute(update(Installation).values(term=1))
+            transaction.execute(update(SharedInstallation).values(term=1))
 
 
 def test_a_replica_is_not_ready_and_answers_503_while_its_database_is_read_only(postgres, tmp_path):
@@ -155,7 +155,7 @@ def test_a_leader_whose_lock_outlives_its_term_resigns(postgres, tmp_path):
     """As when its lock is on a former primary, and another replica was elected on the new one."""
     with replica(tmp_path, postgres.database("deposed")) as bench:
         with bench.plane.database.begin() as transaction:
-            transaction.execute(update(Installation).values(term=7))
+            transaction.execute(update(SharedInstallation).values(term=7))
         wait_until(lambda: bench.plane.leadership.term == 8, "the next election")
 
 

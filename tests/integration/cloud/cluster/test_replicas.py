@@ -16,7 +16,7 @@ import pytest
 from sqlalchemy import select, text
 
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.tables import Installation, NodeEvent
+from hetertrain_cloud.control.db.tables import NodeEvent, SharedInstallation
 from hetertrain_cloud.operator.access.login import NOT_READY
 from hetertrain_core.base.errors import CredentialError, SettingsError
 from hetertrain_core.protocol import topics
@@ -132,7 +132,7 @@ def test_the_other_replica_takes_over_from_a_leader_that_is_paused_killed_or_end
         wait_until(lambda: cloud.leads(second), "the handover")
         assert tiers_changed() == 2
         with database.read() as transaction:
-            assert transaction.scalar(select(Installation.term)) == 4
+            assert transaction.scalar(select(SharedInstallation.term)) == 4
     finally:
         car.stop()
         database.close()
@@ -212,7 +212,7 @@ def test_processes_that_start_together_all_get_the_schema(postgres: Postgres, is
             wait_until(lambda: num_waiting(database) == len(started), "both migrations")
         assert [each.wait(WAIT_SECONDS) for each in started] == [0, 0]
         with database.read() as transaction:
-            assert transaction.scalar(select(Installation.term)) is None
+            assert transaction.scalar(select(SharedInstallation.term)) is None
 
 
 def make_old(database: Database) -> None:

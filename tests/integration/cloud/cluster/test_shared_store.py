@@ -256,7 +256,7 @@ def test_a_supervisors_full_volume_raises_an_alert(cluster, monkeypatch):
 
 
 def test_a_second_supervisor_of_one_name_runs_nothing(cluster):
-    twin = member.Member(cluster.objects, "a", cluster.bench.directory / "twin")
+    twin = member.ClusterMember(cluster.objects, "a", cluster.bench.directory / "twin")
     with cluster.database.read() as transaction:
         assert twin.look(list(transaction.scalars(select(Job)))) == []
 

@@ -11,7 +11,7 @@ from hetertrain_cloud.cluster import handover, member, outbox
 from hetertrain_cloud.cluster.lease import take_lease
 from hetertrain_cloud.cluster.migrate import migrate
 from hetertrain_cloud.cluster.publisher import Publisher
-from hetertrain_cloud.control.bucket.cache import Cache
+from hetertrain_cloud.control.bucket.cache import ObjectCache
 from hetertrain_cloud.control.bucket.objects import Objects
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.settings import CloudSettings
@@ -83,7 +83,7 @@ def test_an_open_question_moves_to_postgresql_and_gets_its_result(postgres, tmp_
         fleet.ask()
         assert fleet.run()["answered"] == 3
     with closing(Database(url)) as database:
-        target = Objects(database, MemoryBucket(), Cache(tmp_path / "cache", 1), utc_now)
+        target = Objects(database, MemoryBucket(), ObjectCache(tmp_path / "cache", 1), utc_now)
         migrate(source, target, lambda _what: None)
 
         bench = replace(bench, plane=replace(bench.plane, database=database))

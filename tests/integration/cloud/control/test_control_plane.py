@@ -15,7 +15,7 @@ from sqlalchemy import func, select, text
 from sqlalchemy.exc import DatabaseError
 
 from hetertrain_cloud.control.db import audit
-from hetertrain_cloud.control.db.tables import Sample, Table
+from hetertrain_cloud.control.db.tables import FleetSample, Table
 from hetertrain_cloud.control.upkeep import history
 from hetertrain_core.protocol.messages import NodeState
 from tests.support.builders import make_status
@@ -182,7 +182,7 @@ def test_the_fleet_of_the_last_day_is_kept_and_no_more(any_bench: Bench) -> None
     assert [(each["online"], each["training"]) for each in found] == [(1, 1)] * 25
     assert found == sorted(found, key=lambda each: str(each["at"]))
     with any_bench.plane.database.read() as transaction:
-        assert transaction.scalar(select(func.count()).select_from(Sample)) == 25
+        assert transaction.scalar(select(func.count()).select_from(FleetSample)) == 25
 
 
 PUBLIC = {

@@ -11,7 +11,7 @@ import pytest
 
 import hetertrain_cloud
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.upkeep.ledger import Ledger
+from hetertrain_cloud.control.upkeep.ledger import ParticipationLedger
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.server.leader.inventories import REPEAT_SECONDS, Inventories
 from hetertrain_cloud.server.leader.orders import Orders
@@ -49,7 +49,7 @@ class Leader:
         self.live.clock, self.live.broker_error = lambda: self.now, ""
         link, signer = SimpleNamespace(publish=len), SimpleNamespace(sign=None)
         self.orders = Orders(bench.plane, link, signer, Rollouts(bench.plane))
-        self.inventories, self.ledger = Inventories(bench.plane), Ledger(bench.plane)
+        self.inventories, self.ledger = Inventories(bench.plane), ParticipationLedger(bench.plane)
 
     def add(self, cars: list[str], gateway: str = "") -> None:
         """Let vehicles connect, and send them assignments that they do not confirm."""

@@ -15,7 +15,7 @@ from hetertrain_cloud.control.access import users
 from hetertrain_cloud.control.access.pki.authority import write_server
 from hetertrain_cloud.control.api.users import LOGINS_PER_MINUTE
 from hetertrain_cloud.control.db.problems import ProblemError
-from hetertrain_cloud.control.db.tables import AuditHead, Session, Token, User
+from hetertrain_cloud.control.db.tables import AuditHead, LoginSession, Token, User
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.server.service import configure_server, now
 from tests.support.cloud.control import JOB, PASSWORD, Bench, code, control_plane
@@ -290,7 +290,7 @@ def test_changes_of_accounts_wait_for_each_other_before_they_lock_anything_of_a_
             method, path, body = calls[change]
             answer = pool.submit(admin.request, method, path, json=body)
             wait_until(lambda: num_waiting(bench.plane.database) == 1, "the change to wait")
-            for column in (Token.id, Session.digest):
+            for column in (Token.id, LoginSession.digest):
                 others.execute(select(column).with_for_update(nowait=True))
             others.commit()
             assert answer.result(30).is_success

@@ -14,7 +14,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from hetertrain._sandbox import stages
-from hetertrain._sandbox.dry_run import DryRun, Stage, run_dry
+from hetertrain._sandbox.dry_run import DryRun, DryRunStage, run_dry
 from hetertrain._sandbox.task_process import INITIAL_MODEL
 from hetertrain._task import Node
 from hetertrain_cloud.client.parsing import as_sent
@@ -254,7 +254,7 @@ def inputs(self):
     shown = []
     found = run_dry(replace(made, private_origin="origin"), shown.append)
     assert (found.failure, found.findings, found.metrics) == ("", (), ("error",))
-    assert shown == [stage for stage in Stage if stage is not Stage.CONVERT]
+    assert shown == [stage for stage in DryRunStage if stage is not DryRunStage.CONVERT]
     assert (load_file(made.scratch / INITIAL_MODEL)["weight"] == 1).all()
 
 

@@ -9,7 +9,7 @@ import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from hetertrain_cloud.console.screens import compare
-from hetertrain_cloud.console.widgets.list_screen import Table
+from hetertrain_cloud.console.widgets.list_screen import ListTable
 from hetertrain_cloud.operator.jobs.tracking import MlflowTracker, TensorBoardTracker, follow
 from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.store.checkpoints import metadata_of
@@ -64,7 +64,7 @@ def test_the_console_has_a_row_only_for_what_differs_between_jobs(bench: Bench) 
     note_version(bench.directory / "jobs" / "fleet", 7, parameters={"learning_rate": 0.5})
 
     async def look(page):
-        table = next(each for each in page.having("parameters")[0] if isinstance(each, Table))
+        table = next(each for each in page.having("parameters")[0] if isinstance(each, ListTable))
         default = {"text": str(LEARNING_RATE)}
         assert [row["cells"] for row in table.props["rows"]] == [
             ["learning_rate", default | {"note": "the best version had 0.5"}, default],

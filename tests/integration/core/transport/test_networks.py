@@ -10,7 +10,7 @@ import pytest
 
 from hetertrain._cli.broker_check.stepwise_client import StepwiseClient
 from hetertrain._cli.doctor import checks_link
-from hetertrain._cli.doctor.run import Status
+from hetertrain._cli.doctor.run import CheckStatus
 from hetertrain_cloud.control.access.pki.authority import Authority, write_server
 from hetertrain_core.base.errors import ControlError, LinkError, SettingsError
 from hetertrain_core.identity.certificate_watch import presented_expiry
@@ -58,7 +58,7 @@ def test_every_client_passes_a_proxy_without_a_name_server(hosted, monkeypatch):
         assert presented_expiry(hosted) > utc_now()
         findings = checks_link.check_link(hosted, ("a",), ("a",))
         assert "broker_ca_file" in failure(replace(hosted, ca_pem=None))
-    assert findings[-1].status is Status.OK
+    assert findings[-1].status is CheckStatus.OK
     assert "through the proxy" in findings[1].found
     assert proxy.requests[0].startswith(f"CONNECT {HOST}:{hosted.port} ")
     assert f"Basic {base64.b64encode(b'car:s3cret@').decode()}\r\n" in proxy.requests[0]
@@ -126,7 +126,7 @@ def test_slow_handshakes_leave_the_time_for_the_answers(hosted, monkeypatch):
     monkeypatch.setattr(checks_link, "LINK_SECONDS", 0.0)
     with Relay(hosted.port, 0.6) as link:
         slow = replace(hosted, host="localhost", port=link.port)
-        assert checks_link.check_link(slow, ("a",), ("a",))[-1].status is Status.OK
+        assert checks_link.check_link(slow, ("a",), ("a",))[-1].status is CheckStatus.OK
 
 
 def test_a_handshake_that_outlasts_its_connection_starts_no_session(hosted, monkeypatch):

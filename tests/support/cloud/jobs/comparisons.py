@@ -15,7 +15,7 @@ import numpy as np
 from hetertrain._task import build_model, layout_of, load_task, read_tensors
 from hetertrain.metrics import Metric
 from hetertrain_cloud.control.db.tables import Release
-from hetertrain_cloud.evaluation.comparison import Comparisons, Measured
+from hetertrain_cloud.evaluation.comparison import Comparisons, ModelResults
 from hetertrain_cloud.store.checkpoints import BEST, EVALUATED, checkpoint_path, write_model
 from hetertrain_cloud.store.history import HEADLINE_NOTE, JobHistory, add_metrics
 from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
@@ -62,7 +62,7 @@ class Rounds:
         comparisons = Comparisons(store, self.history, "nodes", 0, lambda: now)  # type: ignore[arg-type]
         comparisons.note(self.headline, best, models, now, max(errors))
 
-    def answer(self, version: int, errors: Sequence[float]) -> Measured:
+    def answer(self, version: int, errors: Sequence[float]) -> ModelResults:
         """Store one version's results, as those of a new request."""
         model, self._request = self._of(version), self._request + 1
         if self.history.row(version) is None:
@@ -82,7 +82,7 @@ class Rounds:
         with closing(sqlite3.connect(self.directory / FILE)) as database, database:
             add_metrics(database, version, summary.metrics)
         by_node = {each.node: each for each in results}
-        return Measured(version, model.digest(), by_node, summary, self._request)
+        return ModelResults(version, model.digest(), by_node, summary, self._request)
 
     def _metrics(self, error: float | Metric) -> Any:
         named = {self.headline.name: error}

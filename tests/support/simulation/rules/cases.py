@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from hetertrain_bench.learning.month.run import TASKS
 from hetertrain_bench.learning.stability.fleets import FLEETS, Fleet
 from hetertrain_bench.scale import offline
-from hetertrain_cloud.forecast.schedule import Schedule
+from hetertrain_cloud.forecast.schedule import UsageSchedule
 from hetertrain_core.base.errors import TrainError
 from hetertrain_core.learning.recipe import DAY
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
@@ -84,7 +84,7 @@ def _figures(fleet, result):
 
 def _turns(cars, days, trips=2):
     # A turn takes minutes, and the rest of a longer trip would only be heartbeats.
-    schedule = Schedule(unevenness=3, minutes_a_day=7.5 * trips, trips_a_day=trips)
+    schedule = UsageSchedule(unevenness=3, minutes_a_day=7.5 * trips, trips_a_day=trips)
     return replace(FLEETS["turns_10"], nodes=cars, seconds=days * DAY, schedule=schedule)
 
 

@@ -5,7 +5,7 @@ from math import inf
 from typing import NamedTuple
 
 from hetertrain_cloud.aggregator.merge.chain_shares import ChainShares
-from hetertrain_cloud.decisions.batch_norm_watch import Watch
+from hetertrain_cloud.decisions.batch_norm_watch import BatchNormWatch
 from hetertrain_cloud.decisions.report_panel import Panel
 from hetertrain_core.aggregation import bound, fleet_step, momentum, update
 from hetertrain_core.aggregation.moment_share import MomentShare
@@ -108,7 +108,7 @@ RULES = {
             "so do cars with main classes of their own",
             "faint main classes, turns",
             "error",
-            edit(Watch._reason, "if self.has_unlike_classes", "if False"),
+            edit(BatchNormWatch._reason, "if self.has_unlike_classes", "if False"),
         ),
         _rule(
             "the statistics include the variance between nodes",
@@ -138,7 +138,7 @@ RULES = {
             "the threshold for unlike cars is higher at first",
             "equal cars, round trip of 2 s",
             "error",
-            edit(Watch._samples, "max(1, youth)", "1"),
+            edit(BatchNormWatch._samples, "max(1, youth)", "1"),
         ),
         _rule(
             "fixed statistics bound the steps of SGD",

@@ -18,7 +18,7 @@ from hetertrain_core.learning.policy import SYNC_PRESETS, Statistics, WeightPoli
 from hetertrain_core.learning.recipe import RECIPE
 from hetertrain_core.protocol.events import NodeGone, SyncOrdered, Tick
 from hetertrain_core.protocol.frames import pack
-from hetertrain_core.protocol.messages import Flushed, Outcome
+from hetertrain_core.protocol.messages import Flushed, UpdateOutcome
 from hetertrain_edge.updates.gateway import Gateway
 from tests.support.builders import SIZE, make_aggregator, make_update, seen
 
@@ -64,7 +64,7 @@ def test_a_cut_never_waits_for_a_silent_node() -> None:
 
 def test_a_verdict_comes_with_the_record_that_must_be_durable_before_it() -> None:
     ready = with_members(8).handle(make_update("n0", 1), 1.0)
-    assert ready.verdict.outcome is Outcome.MERGED
+    assert ready.verdict.outcome is UpdateOutcome.MERGED
     assert len(ready.persist) == 1
 
 
@@ -73,7 +73,7 @@ def test_a_repeated_update_gets_the_verdict_duplicate_and_changes_nothing() -> N
     aggregator.handle(make_update("n0", 1), 1.0)
     before = aggregator.open.digest()
     ready = aggregator.handle(make_update("n0", 1, 0.7), 1.1)
-    assert ready.verdict.outcome is Outcome.DUPLICATE
+    assert ready.verdict.outcome is UpdateOutcome.DUPLICATE
     assert ready.persist == ()
     assert aggregator.open.digest() == before
 
@@ -99,19 +99,19 @@ def test_bounded_staleness_an_update_over_max_lag_is_rejected_with_a_reason() ->
         aggregator.handle(make_update("n0", version, base_version=version), 1.0)
     late = aggregator.handle(make_update("n0", 9, base_version=1), 2.0).verdict
     timely = aggregator.handle(make_update("n0", 8, base_version=2), 2.0).verdict
-    assert (late.outcome, timely.outcome) == (Outcome.REJECTED, Outcome.MERGED)
+    assert (late.outcome, timely.outcome) == (UpdateOutcome.REJECTED, UpdateOutcome.MERGED)
     assert "staleness 3 is over 2" in late.detail
 
 
 @pytest.mark.parametrize(
     ("change", "outcome"),
     [
-        ({"layout": "another"}, Outcome.REJECTED),
-        ({"base_version": 7}, Outcome.REJECTED),
-        ({"examples": 0}, Outcome.QUARANTINED),
-        ({"steps": 0}, Outcome.QUARANTINED),
-        ({"payload": b"rubbish"}, Outcome.QUARANTINED),
-        ({"payload": make_update("n0", 1, 2000.0).payload}, Outcome.QUARANTINED),
+        ({"layout": "another"}, UpdateOutcome.REJECTED),
+        ({"base_version": 7}, UpdateOutcome.REJECTED),
+        ({"examples": 0}, UpdateOutcome.QUARANTINED),
+        ({"steps": 0}, UpdateOutcome.QUARANTINED),
+        ({"payload": b"rubbish"}, UpdateOutcome.QUARANTINED),
+        ({"payload": make_update("n0", 1, 2000.0).payload}, UpdateOutcome.QUARANTINED),
     ],
 )
 def test_a_bad_update_is_refused_and_the_model_stays_finite(change, outcome) -> None:
@@ -127,7 +127,7 @@ def test_an_update_far_above_the_usual_norm_counts_as_one_at_the_limit() -> None
     aggregator.handle(make_update("n0", 1, 0.01), 1.0)
     before = aggregator.checkpoint.vector
     ready = aggregator.handle(make_update("n0", 2, 900.0, base_version=1), 2.0)
-    assert ready.verdict.outcome is Outcome.MERGED
+    assert ready.verdict.outcome is UpdateOutcome.MERGED
     assert ready.new_version is not None
     moved = ready.new_version.model.checkpoint.vector - before
     limit = RECIPE.weighing.norm_limit_medians * 0.01
@@ -199,13 +199,13 @@ def test_a_partial_with_a_known_contribution_is_refused_and_names_it() -> None:
     aggregator.handle(make_update("n0", 1), 1.0)
     other.handle(make_update("n0", 1), 1.0)
     verdict = aggregator.handle(sums_of("gateway", 1, None, other.open), 1.1).verdict
-    assert verdict.outcome is Outcome.REJECTED
+    assert verdict.outcome is UpdateOutcome.REJECTED
     assert verdict.known == (("n0", 1),)
 
 
 def test_a_malformed_partial_is_quarantined() -> None:
     verdict = with_members(2).handle(sums_of("gateway", 1, None, Partial()), 1.0).verdict
-    assert verdict.outcome is Outcome.QUARANTINED
+    assert verdict.outcome is UpdateOutcome.QUARANTINED
 
 
 def test_a_node_counts_once_in_the_mass_of_a_cut_however_often_it_sends() -> None:
@@ -277,7 +277,7 @@ def test_refusals_of_any_kind_leave_one_gap_at_most(place: str, changes: dict[st
         good = make_update("n0", seq, 0.2)
         update = replace(good, **changes) if seq % 10 else good
         verdict = machine.handle(update, float(seq // 10)).verdict
-        merged[verdict.outcome is Outcome.MERGED] += 1
+        merged[verdict.outcome is UpdateOutcome.MERGED] += 1
     assert merged[False] >= 50
     assert merged[True] >= 10
     assert machine.seen.num_gaps <= 1
@@ -366,9 +366,9 @@ def test_an_update_of_another_run_of_the_job_is_refused() -> None:
     aggregator = with_members(1)
     update = replace(make_update("n0", 1), run_id="the run before")
     verdict = aggregator.handle(update, 1.0).verdict
-    assert verdict.outcome is Outcome.REJECTED
+    assert verdict.outcome is UpdateOutcome.REJECTED
     partial = sums_of("gateway", 1, None, Partial(), "the run before")
-    assert aggregator.handle(partial, 1.0).verdict.outcome is Outcome.REJECTED
+    assert aggregator.handle(partial, 1.0).verdict.outcome is UpdateOutcome.REJECTED
 
 
 def test_a_replay_reports_no_refusal_of_a_bundle_again():
@@ -397,5 +397,5 @@ def test_a_partial_that_names_a_contribution_twice_is_quarantined() -> None:
     other.handle(make_update("n0", 1), 1.0)
     sums = sums_of("gateway", 1, None, other.open)
     twice = replace(sums, contributions=2 * sums.contributions)
-    assert with_members(8).handle(sums, 1.0).verdict.outcome is Outcome.MERGED
-    assert with_members(8).handle(twice, 1.0).verdict.outcome is Outcome.QUARANTINED
+    assert with_members(8).handle(sums, 1.0).verdict.outcome is UpdateOutcome.MERGED
+    assert with_members(8).handle(twice, 1.0).verdict.outcome is UpdateOutcome.QUARANTINED

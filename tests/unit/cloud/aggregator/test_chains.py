@@ -14,12 +14,12 @@ from hetertrain_core.aggregation.momentum import blocks_of
 from hetertrain_core.aggregation.pacing.roster import Member, Roster
 from hetertrain_core.aggregation.queue import LocalStep
 from hetertrain_core.aggregation.relay import sums_of
-from hetertrain_core.aggregation.update import Group, Partial
+from hetertrain_core.aggregation.update import BaseGroup, Partial
 from hetertrain_core.learning.layout import ParameterLayout
 from hetertrain_core.learning.policy import SYNC_PRESETS, Statistics, WeightPolicy
 from hetertrain_core.learning.strategies import AUTO, StrategyConfig
 from hetertrain_core.protocol.events import SkipRecord, Tick
-from hetertrain_core.protocol.messages import Outcome, Reason, Verdict
+from hetertrain_core.protocol.messages import Reason, UpdateOutcome, Verdict
 from hetertrain_edge.updates.gateway import Gateway
 from hetertrain_edge.updates.local_merge import LocalMerge
 from tests.support.builders import LAYOUT, SIZE, make_aggregator, make_model, make_update
@@ -41,7 +41,9 @@ def chain_of(updates, gateway="a", move=0.3, usual=USUAL):
     for update in updates:
         merge.add(update, TURN)
     payload = codec.encode(np.full(SIZE, move * 100 / usual.examples_cap, "f4"), None).payload
-    partial = Partial({0: Group(usual.examples_cap, np.empty(0, "i8"))}, None, merge.contributions)
+    partial = Partial(
+        {0: BaseGroup(usual.examples_cap, np.empty(0, "i8"))}, None, merge.contributions
+    )
     return sums_of(gateway, 1, None, partial, payloads=[payload], is_chain=True)
 
 
@@ -245,7 +247,7 @@ def offline_gateway(updates):
 def test_a_chain_waits_for_the_cloud_and_goes_again_without_what_that_has():
     gateway = offline_gateway(turns(5))
     first = gateway.handle(Tick(), 9.0).forward
-    refusal = Verdict(node="a", seq=1, outcome=Outcome.REJECTED, known=(("a1", 1),))
+    refusal = Verdict(node="a", seq=1, outcome=UpdateOutcome.REJECTED, known=(("a1", 1),))
 
     second = gateway.handle(refusal, 10.0).forward
 
@@ -255,7 +257,9 @@ def test_a_chain_waits_for_the_cloud_and_goes_again_without_what_that_has():
 
 def refusal_of(*nodes):
     known = tuple((node, 1) for node in nodes)
-    return Verdict(node="a", seq=1, outcome=Outcome.REJECTED, reason=Reason.LEFT_OUT, known=known)
+    return Verdict(
+        node="a", seq=1, outcome=UpdateOutcome.REJECTED, reason=Reason.LEFT_OUT, known=known
+    )
 
 
 @pytest.mark.parametrize("is_left_out", [False, True])

@@ -12,7 +12,7 @@ from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.control.jobs.doubts import release_doubts
 from hetertrain_cloud.control.jobs.job_code import misfit
 from hetertrain_cloud.control.jobs.models import best, model_file, order_rollback
-from hetertrain_cloud.evaluation.files import Subject
+from hetertrain_cloud.evaluation.files import EvaluatedModel
 from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_cloud.store.history import JobHistory
@@ -72,7 +72,7 @@ def trained(tmp_path):
     driver = start(tmp_path)
     driver.start(0.0)
     train(driver, 4)
-    driver.versions.files.write(Subject(driver.machine.checkpoint, "{}"))
+    driver.versions.files.write(EvaluatedModel(driver.machine.checkpoint, "{}"))
     driver.versions.files.mark_best(4)
     train(driver, 9)
     driver.close(0.0)

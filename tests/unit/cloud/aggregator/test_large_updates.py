@@ -18,7 +18,7 @@ from hetertrain_core.link.downlink.downlink import LARGE_CHUNK_BYTES, Downlink
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.frames import HEAD, pack, unpack
 from hetertrain_core.protocol.link_events import FrameRefused
-from hetertrain_core.protocol.messages import Chunk, Outcome
+from hetertrain_core.protocol.messages import Chunk, UpdateOutcome
 from hetertrain_core.protocol.model import Checkpoint, Model
 from hetertrain_core.protocol.transfer import Sender, missing_chunks
 from hetertrain_core.storage.inbox import LARGE_BYTES, Inbox
@@ -161,7 +161,7 @@ def test_one_pass_finds_the_peak_of_an_update_and_that_it_is_finite(
 ) -> None:
     update, sizes, peak_of = make_update("n0", 1), [], payload.peak_of
     monkeypatch.setattr(payload, "peak_of", lambda v: sizes.append(v.size) or peak_of(v))
-    assert make_aggregator().handle(update, 0.0).verdict.outcome is Outcome.MERGED
+    assert make_aggregator().handle(update, 0.0).verdict.outcome is UpdateOutcome.MERGED
     assert sizes == [codec.announced_size(update.payload)]
 
 

@@ -28,7 +28,7 @@ from hetertrain_core.link.downlink.downlink import Downlink
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.link_events import FrameRefused, Outgoing
-from hetertrain_core.protocol.messages import Begin, Chunk, NodeState, Outcome, Reason, Update
+from hetertrain_core.protocol.messages import Begin, Chunk, NodeState, Reason, Update, UpdateOutcome
 from hetertrain_core.protocol.transfer import content_digest
 from hetertrain_core.storage.store import WAIT_SECONDS
 from hetertrain_core.transport import mqtt
@@ -119,19 +119,19 @@ NOT_FINITE = LARGER[: -4 * SIZE] + np.full(SIZE, np.nan, "<f4").tobytes()
 @pytest.mark.parametrize(
     ("changes", "outcome", "reason"),
     [
-        ({"layout": "other"}, Outcome.REJECTED, Reason.LAYOUT),
-        ({"run_id": "other"}, Outcome.REJECTED, Reason.RUN_ID),
-        ({"steps": 0}, Outcome.QUARANTINED, Reason.COUNTS),
-        ({"base_version": 9}, Outcome.REJECTED, Reason.BASE_AHEAD),
-        ({"payload": b"?"}, Outcome.QUARANTINED, Reason.PAYLOAD),
-        ({"payload": NOT_FINITE}, Outcome.QUARANTINED, Reason.NON_FINITE),
-        ({"payload": LARGER}, Outcome.QUARANTINED, Reason.TOO_LARGE),
-        ({"covers": (0, 3)}, Outcome.QUARANTINED, Reason.PAYLOAD),
-        ({"covers": (0, 1 << 40)}, Outcome.QUARANTINED, Reason.PAYLOAD),
+        ({"layout": "other"}, UpdateOutcome.REJECTED, Reason.LAYOUT),
+        ({"run_id": "other"}, UpdateOutcome.REJECTED, Reason.RUN_ID),
+        ({"steps": 0}, UpdateOutcome.QUARANTINED, Reason.COUNTS),
+        ({"base_version": 9}, UpdateOutcome.REJECTED, Reason.BASE_AHEAD),
+        ({"payload": b"?"}, UpdateOutcome.QUARANTINED, Reason.PAYLOAD),
+        ({"payload": NOT_FINITE}, UpdateOutcome.QUARANTINED, Reason.NON_FINITE),
+        ({"payload": LARGER}, UpdateOutcome.QUARANTINED, Reason.TOO_LARGE),
+        ({"covers": (0, 3)}, UpdateOutcome.QUARANTINED, Reason.PAYLOAD),
+        ({"covers": (0, 1 << 40)}, UpdateOutcome.QUARANTINED, Reason.PAYLOAD),
     ],
 )
 def test_the_gate_names_the_reason(
-    changes: dict[str, object], outcome: Outcome, reason: Reason
+    changes: dict[str, object], outcome: UpdateOutcome, reason: Reason
 ) -> None:
     machine = make_aggregator()
     machine.handle(make_update("n1", 1), 0.0)

@@ -10,7 +10,7 @@ from hetertrain_core.aggregation import gate, queue
 from hetertrain_core.aggregation.relay import bundle_of
 from hetertrain_core.protocol.events import ConfigRecord, Tick
 from hetertrain_core.protocol.frames import pack
-from hetertrain_core.protocol.messages import Mode, Need, Outcome, Reason
+from hetertrain_core.protocol.messages import Mode, Need, Reason, UpdateOutcome
 from tests.support.builders import make_state, make_update
 from tests.support.cloud.jobs.job_driver import LAYOUT, start
 from tests.support.cloud.routes import Cloud
@@ -38,7 +38,7 @@ def test_a_gateway_cannot_use_up_the_numbers_of_another_cell(cloud, monkeypatch,
 def test_a_gateway_cannot_use_up_the_numbers_of_another_gateway(cloud):
     cloud.send("rogue", *(make_update("honest", seq) for seq in range(9)))
     assert cloud.merges("honest", make_update("car", 1))
-    assert cloud.handle(cloud.journal[-1]).verdict.outcome is Outcome.DUPLICATE
+    assert cloud.handle(cloud.journal[-1]).verdict.outcome is UpdateOutcome.DUPLICATE
 
 
 def test_a_gateway_has_one_guess_at_an_update(cloud):
@@ -73,7 +73,11 @@ def test_a_gateways_further_nodes_wait_for_the_next_version(cloud, monkeypatch):
     assert not cloud.merges("east", first, second, third)
     assert cloud.merges("east", first, second) == 2
     verdict = cloud.send("east", third)
-    assert (verdict.outcome, verdict.reason, verdict.known) == (Outcome.REJECTED, Reason.FULL, ())
+    assert (verdict.outcome, verdict.reason, verdict.known) == (
+        UpdateOutcome.REJECTED,
+        Reason.FULL,
+        (),
+    )
     assert cloud.merges("east", make_update("a", 2))
     assert cloud.merges("west", make_update("d", 1))
     cloud.now += 1000
@@ -82,7 +86,7 @@ def test_a_gateways_further_nodes_wait_for_the_next_version(cloud, monkeypatch):
 
 
 def test_a_gateway_makes_no_batch_of_more_nodes_than_the_cloud_takes():
-    waiting, limits = queue.UpdateQueue(), queue.Limits(1, 1e9, queue.BATCH_UPDATES_MAX)
+    waiting, limits = queue.UpdateQueue(), queue.BatchLimits(1, 1e9, queue.BATCH_UPDATES_MAX)
     for number in range(10_001):
         waiting.add(queue.Queued((f"car-{number}", 1), 0, 1))
     assert waiting.exceeds(limits)

@@ -5,10 +5,10 @@ import math
 import numpy as np
 import pytest
 
-from hetertrain_cloud.aggregator.private.batches import Batches
+from hetertrain_cloud.aggregator.private.batches import ReportBatches
 from hetertrain_cloud.aggregator.private.journal import ClosedBatch
 from hetertrain_cloud.aggregator.private.spoilers import Spoilers
-from hetertrain_cloud.key_holder.holder import KeyHolder, Limits
+from hetertrain_cloud.key_holder.holder import KeyHolder, PlanLimits
 from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions
 from hetertrain_core.privacy.learning import is_clipped_sum
 from hetertrain_core.privacy.plan import LEVELS
@@ -55,8 +55,8 @@ def test_honest_reports_that_follow_the_carried_noise_pass_the_norm_check():
 
 def excluded(path, vehicles, size, rounds, spoils, random):
     """Have a fleet report in random batches; ``spoils`` says whether one is dropped."""
-    plan = KeyHolder(MemoryLedger(), Limits()).make_plan(terms_of(1, epsilon=None))
-    batches, store = Batches(plan, size), Store(path / FILE)
+    plan = KeyHolder(MemoryLedger(), PlanLimits()).make_plan(terms_of(1, epsilon=None))
+    batches, store = ReportBatches(plan, size), Store(path / FILE)
     spoilers, number = Spoilers(store, batches, ()), 0
     for _ in range(rounds):
         for drawn in random.permutation(vehicles).reshape(-1, size):

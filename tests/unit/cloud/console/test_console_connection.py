@@ -11,7 +11,7 @@ from nicegui import Client, ui
 from nicegui.element import Element
 
 from hetertrain_cloud.console import connection
-from hetertrain_cloud.console.connection import Connection
+from hetertrain_cloud.console.connection import PageConnection
 from hetertrain_cloud.console.widgets.elements import Region, button, tag
 
 
@@ -21,10 +21,10 @@ def warnings() -> list[str]:
 
 
 @pytest.fixture
-def end(warnings: list[str], monkeypatch) -> Iterator[Connection]:
+def end(warnings: list[str], monkeypatch) -> Iterator[PageConnection]:
     monkeypatch.setattr(connection, "_absent", {})
     with Client(ui.page("/test")) as client:
-        yield Connection(warnings.append)
+        yield PageConnection(warnings.append)
     if not client.is_deleted:
         client.delete()
 
@@ -83,7 +83,7 @@ def test_only_absent_pages_make_room_for_others(end, monkeypatch, is_connected) 
     if is_connected:
         client.outbox.try_rewind(0)
     with Client(ui.page("/test")) as other:
-        Connection(print)
+        PageConnection(print)
     other.delete()
     assert client.is_deleted != is_connected
 

@@ -14,7 +14,7 @@ from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.schemas.nodes import NodeShown
 from hetertrain_cloud.schemas.releases import ReleaseShown
 from hetertrain_cloud.schemas.versions import Group, ResultShown, VersionShown
-from hetertrain_cloud.store.records.evaluation_record import Record
+from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord
 from hetertrain_cloud.text import figure_text
 from hetertrain_core.evaluation.evaluation import Result, summarise
 from tests.support.cloud.diagnosis import says
@@ -32,7 +32,9 @@ def evaluation(source="nodes", **more):
         Result(node=node, metrics={"r2": 0.5, "wh": wh}, examples=20, is_held_out=True)
         for node, wh in (("a", 8.2), ("b", 12.0), ("c", float("nan")))
     ]
-    record = Record(version=4, source=source, digest="", summary=summarise(results, "wh"), **more)
+    record = EvaluationRecord(
+        version=4, source=source, digest="", summary=summarise(results, "wh"), **more
+    )
     return evaluation_shown(record).model_dump()
 
 

@@ -12,7 +12,7 @@ from starlette.routing import Route, WebSocketRoute
 from starlette.testclient import TestClient
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from hetertrain_cloud.console.gate import Gate
+from hetertrain_cloud.console.gate import ConsoleGate
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
 
 BROWSER = {"accept": "text/html,*/*"}
@@ -37,7 +37,9 @@ def made(*, has_admin: bool = True) -> TestClient:
             WebSocketRoute("/console/socket", socket),
         ]
     )
-    gate = Gate(app, has_session=lambda secret: secret == "good", has_admin=lambda: has_admin)
+    gate = ConsoleGate(
+        app, has_session=lambda secret: secret == "good", has_admin=lambda: has_admin
+    )
     return TestClient(gate, base_url="https://console.test", follow_redirects=False)
 
 

@@ -16,7 +16,7 @@ from hetertrain_cloud.client.request import Request
 from hetertrain_cloud.console.screens import job, job_form, jobs, versions
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.console.widgets import specification as spec
-from hetertrain_cloud.console.widgets.charts import TIME, Frame, by_metric, ends, lines, round_up
+from hetertrain_cloud.console.widgets.charts import TIME, MapFrame, by_metric, ends, lines, round_up
 from hetertrain_cloud.control.jobs.jobs import JobSpecification
 from hetertrain_cloud.schemas.jobs import JobForm, JobShown, Measurement
 from hetertrain_cloud.schemas.versions import Contribution, VersionShown
@@ -263,10 +263,10 @@ def test_a_curve_over_time_has_the_unit_that_fits(seconds: float, unit: str, las
 
 
 def test_a_map_has_all_nodes_and_stays_while_they_are_on_it() -> None:
-    frame = Frame.around([(11.5, 48.1), (11.7, 48.2)])
+    frame = MapFrame.around([(11.5, 48.1), (11.7, 48.2)])
     assert frame.has_all([(11.5, 48.1), (11.7, 48.2), (11.6, 48.15)])
     assert not frame.has_all([(11.6, 48.15), (12.5, 48.1)])
-    assert not Frame().has_all([(11.5, 48.1)]), "at first it has none"
+    assert not MapFrame().has_all([(11.5, 48.1)]), "at first it has none"
     assert [round_up(km) for km in (0.7, 1.0, 2.1, 7)] == [1.0, 1.0, 5.0, 10.0]
 
 

@@ -17,7 +17,7 @@ from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.screens.admin import me
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.console.widgets.elements import Region, button, tag
-from hetertrain_cloud.console.widgets.list_screen import Action, Column, List, Table
+from hetertrain_cloud.console.widgets.list_screen import Action, List, ListColumn, ListTable
 from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.schemas.system import Entry
 
@@ -35,7 +35,7 @@ def client() -> Iterator[Client]:
         made.delete()
 
 
-def tick(table: Table, *keys: str, is_chosen: bool = True) -> None:
+def tick(table: ListTable, *keys: str, is_chosen: bool = True) -> None:
     said = {"keys": list(keys), "is_chosen": is_chosen}
     table._choose(GenericEventArguments(sender=table, client=table.client, args=said))
 
@@ -46,7 +46,7 @@ def test_a_rows_action_is_not_repeated_while_it_is_under_way() -> None:
     async def approve(name: str) -> None:
         done.append(name)
 
-    table = Table("Nodes", [Column("Node", str)], [Action("Approve", approve)], key=str)
+    table = ListTable("Nodes", [ListColumn("Node", str)], [Action("Approve", approve)], key=str)
     table.show(["car"])
     click = GenericEventArguments(
         sender=table, client=table.client, args={"action": 0, "key": "car"}
@@ -111,7 +111,7 @@ def test_two_quick_clicks_on_next_turn_one_page(client: Client) -> None:
     async def turn() -> None:
         with client:
             view = View(me.SCREEN, ApiClient(FastAPI(), "", ""), Request(SCOPE))
-            pages = List(view, "Pages", read, [Column("Name", str)], key=str, nothing=())
+            pages = List(view, "Pages", read, [ListColumn("Name", str)], key=str, nothing=())
         await pages.refresh()
         await asyncio.gather(pages._turn_on(), pages._turn_on())
         await pages._turn_on()
@@ -122,7 +122,7 @@ def test_two_quick_clicks_on_next_turn_one_page(client: Client) -> None:
 
 
 def test_rows_stay_chosen_from_page_to_page() -> None:
-    table = Table("Nodes", [Column("Node", str)], key=str, on_choose=lambda: None)
+    table = ListTable("Nodes", [ListColumn("Node", str)], key=str, on_choose=lambda: None)
     a, b, c = "abc"
     table.show([a, b])
     tick(table, "a")
@@ -164,7 +164,7 @@ def test_a_region_with_a_key_is_only_rebuilt_when_the_key_changes() -> None:
 
 @pytest.mark.parametrize("at", ["2026-01-01T00:00:00Z", "2026-01-01T00:00:00.500000Z"])
 def test_a_time_reaches_the_browser_as_the_api_wrote_it(at: str) -> None:
-    assert Column("When", lambda entry: entry.at).cell(parse(Entry, {"at": at})) == at
+    assert ListColumn("When", lambda entry: entry.at).cell(parse(Entry, {"at": at})) == at
 
 
 def test_a_button_is_known_by_what_it_says() -> None:

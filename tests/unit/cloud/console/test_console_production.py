@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from hetertrain_cloud.console.screens import job, node, overview, releases
 from hetertrain_cloud.console.widgets.charts import Chart
-from hetertrain_cloud.console.widgets.list_screen import Table
+from hetertrain_cloud.console.widgets.list_screen import ListTable
 from hetertrain_cloud.control.db.tables import Node, Release
 from hetertrain_cloud.control.jobs.spread import BINS, histogram
 from hetertrain_core.evaluation.evaluation import Result, summarise
@@ -42,7 +42,7 @@ def look_at(bench, screen, kind, **path):
 def models(cloud):
     """Return the overview's cells by release, each as its text, tone and note."""
     cloud.rollouts.advance()
-    _, (table,) = look_at(cloud.bench, overview.SCREEN, Table)
+    _, (table,) = look_at(cloud.bench, overview.SCREEN, ListTable)
     return {
         row["key"]: [c and (c["text"], c.get("tone"), c["note"]) for c in row["cells"][1:]]
         for row in table["rows"]

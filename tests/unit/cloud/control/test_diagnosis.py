@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from hetertrain_cloud.control.findings.diagnosis import CHECKS, Case, explain
+from hetertrain_cloud.control.findings.diagnosis import CHECKS, NodeCase, explain
 from hetertrain_core.base.reasons import Code, Coded
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.frames import pack, unpack
 from hetertrain_core.protocol.messages import NOT_ELIGIBLE, JobOrder
 from hetertrain_core.transport import mqtt
-from hetertrain_vehicle.worker.states import State
+from hetertrain_vehicle.worker.states import WorkerState
 from tests.support.builders import make_state, unmet_rule
 from tests.support.cloud.depot import route
 from tests.support.cloud.diagnosis import CHARGING, NOW, TRAINS, case, job, says
@@ -24,23 +24,23 @@ __all__ = ["route"]
 pytestmark = pytest.mark.usefixtures("route")
 
 
-def well(**known: Any) -> Case:
+def well(**known: Any) -> NodeCase:
     """Return what is known of a vehicle that trains, but for this."""
     return case(make_state("car-1", **TRAINS), **known)
 
 
-def gateway(doing: str, waiting_for: str) -> Case:
+def gateway(doing: str, waiting_for: str) -> NodeCase:
     said = TRAINS | {"role": "edge", "doing": doing, "waiting_for": waiting_for}
     return case(make_state("rsu-1", **said), name="rsu-1", role="edge")
 
 
-def left(doing: str, waiting_for: str) -> Case:
+def left(doing: str, waiting_for: str) -> NodeCase:
     said = TRAINS | {"doing": doing, "waiting_for": waiting_for, "is_online": False}
     return case(make_state("car-1", **said), seconds_ago=7300.0)
 
 
 OTHER = {"region": "south", "model": "x"}
-REASONS: dict[str, tuple[Case, str, str, str]] = {
+REASONS: dict[str, tuple[NodeCase, str, str, str]] = {
     "pending": (well(state="pending"), "enrolled", "waiting", "is waiting for approval"),
     "cannot sign": (
         says("train_failed", failure="the TPM was cleared", reasons={"signature": ()}),
@@ -305,7 +305,7 @@ def test_the_first_check_that_does_not_hold_is_named_with_what_was_found(name: s
         gateway("collecting; trains too", "the cloud's verdict on the partial in flight"),
     ],
 )
-def test_of_a_node_that_is_at_work_every_check_holds(known: Case) -> None:
+def test_of_a_node_that_is_at_work_every_check_holds(known: NodeCase) -> None:
     explanation = explain(known)
     assert explanation.is_training
     assert {check.state for check in explanation.checks} == {"ok"}
@@ -350,7 +350,7 @@ def test_nothing_that_a_vehicle_says_is_without_an_explanation(tmp_path: Path) -
 
     explained = {known.said.doing for known, *_ in REASONS.values() if known.said}
     assert {"loading", NOT_ELIGIBLE, "train_failed", "resting"} <= {each.doing for each in said}
-    assert {each.doing for each in said} | {str(state) for state in State} <= explained
+    assert {each.doing for each in said} | {str(state) for state in WorkerState} <= explained
 
 
 @pytest.mark.parametrize(

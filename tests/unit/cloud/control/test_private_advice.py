@@ -7,7 +7,7 @@ import pytest
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.jobs import why_waiting
 from hetertrain_cloud.control.jobs.private_jobs import privacy_warnings
-from hetertrain_cloud.control.nodes.fleet import Counts
+from hetertrain_cloud.control.nodes.fleet import NodeCounts
 from hetertrain_cloud.key_holder.key_holders import KeyHolders
 from hetertrain_cloud.operator.releases import publishing
 from tests.support.builders import make_status
@@ -21,7 +21,7 @@ WEEK = 7 * 86_400
 def test_overdue_reports_raise_an_alert_that_says_what_to_do():
     status = make_status(active=0, waiting_code="reports_overdue", waiting_for="batch 3")
     census, live = MagicMock(), MagicMock(broker_error="", **{"status.return_value": status})
-    census.job.return_value = census.total = Counts()
+    census.job.return_value = census.total = NodeCounts()
     census.num_assigned.return_value = (0, 0)
     code, _ = why_waiting(Job(name="co2", wanted="running", state="running"), census, live)
     (alert,) = of_job(code)

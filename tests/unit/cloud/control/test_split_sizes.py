@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.jobs.split import Contest
+from hetertrain_cloud.control.jobs.split import JobContest
 from hetertrain_cloud.evaluation.rounds import Rounds
 from hetertrain_core.aggregation.pacing.turns import Turns
 from hetertrain_core.protocol.exclusions import Exclusions
@@ -18,7 +18,7 @@ AB, BC, ABC = ("a", "b"), ("b", "c"), ("a", "b", "c")
 
 def contest(**privacy):
     began = datetime(2026, 1, 1, tzinfo=UTC)
-    return Contest(
+    return JobContest(
         [
             Job(
                 name=name,

@@ -12,7 +12,7 @@ import pytest
 
 from hetertrain_cloud.control.findings.divergence import _point
 from hetertrain_cloud.decisions.divergence import Divergence, Point, find_divergence
-from hetertrain_cloud.store.records.evaluation_record import Record
+from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord
 from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
 
 R2, MSE = Headline("r2", "max"), Headline("mse", "min")
@@ -213,7 +213,9 @@ def with_fleet(best, later, *, are_kept):
     points = []
     for version, values in enumerate(({n: 5 + v for n, v in best.items()}, best, *[later] * 5)):
         found = [Result(node=n, metrics={"mse": v}, examples=100) for n, v in values.items()]
-        record = Record(version=version, source="nodes", digest="", summary=summarise(found))
+        record = EvaluationRecord(
+            version=version, source="nodes", digest="", summary=summarise(found)
+        )
         history = SimpleNamespace(results=lambda *_, found=found, **__: found)
         points.append(_point(record, MSE, history if are_kept or version in (1, 4, 5, 6) else None))
     return find_divergence(MSE, points, in_a_row=2, best_version=1)

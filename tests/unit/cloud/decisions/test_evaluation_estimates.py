@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from hetertrain_cloud.decisions.private_estimates import estimate_metric
-from hetertrain_cloud.key_holder.holder import KeyHolder, Limits
+from hetertrain_cloud.key_holder.holder import KeyHolder, PlanLimits
 from hetertrain_cloud.key_holder.interface import open_batch
 from hetertrain_cloud.key_holder.noise import simulated_noise
 from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions
@@ -48,7 +48,7 @@ def test_a_vehicle_whose_limit_is_the_jobs_epsilon_can_train_and_evaluate(epsilo
     options = PrivacyOptions(epsilon=epsilon, vehicles=1000, noise=noise).for_new_job()
     terms = options.terms_for("job", size=2, digest=""), evaluation_terms(options)
     assert epsilon_of(compose(each.mu() for each in terms), 1e-6) == pytest.approx(epsilon, 1e-4)
-    holder = KeyHolder(MemoryLedger(), Limits())
+    holder = KeyHolder(MemoryLedger(), PlanLimits())
     budget = PrivacyBudget(MemoryLedger(), "car", PrivacyRules(max_epsilon=epsilon))
     for plan in map(holder.make_plan, terms):
         for number in range(1, plan.terms.reports + 1):
@@ -114,7 +114,7 @@ def test_the_interval_covers_the_fleets_true_metric_in_at_least_90_of_100_runs(
     terms = evaluation_terms(options)
 
     def opened(answers, seed):
-        holder = KeyHolder(MemoryLedger(), Limits(), noise=simulated_noise(seed))
+        holder = KeyHolder(MemoryLedger(), PlanLimits(), noise=simulated_noise(seed))
         plan = holder.make_plan(terms)
         reports = [
             PrivacyBudget(MemoryLedger(), f"car-{n}").report(plan, SCOPE, answer_vector(R2, value))

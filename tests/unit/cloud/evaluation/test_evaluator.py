@@ -8,7 +8,7 @@ import numpy as np
 
 from hetertrain_cloud.control.jobs.models import model_file, order_rollback
 from hetertrain_cloud.evaluation.evaluator import Average
-from hetertrain_cloud.evaluation.files import ModelFiles, Subject
+from hetertrain_cloud.evaluation.files import EvaluatedModel, ModelFiles
 from hetertrain_cloud.store.checkpoints import (
     ROLLBACK_FILE,
     checkpoint_path,
@@ -52,7 +52,9 @@ def test_a_version_goes_out_as_it_was_measured_and_nodes_return_to_the_version_i
     write_model(checkpoint_path(tmp_path / "checkpoints", 7), layout, itself, {})
     assert metadata_of(model_file(tmp_path, 7))["digest"] == itself.digest()
 
-    ModelFiles(tmp_path, ModelDescription(layout), silent_logger()).write(Subject(mean, "{}"))
+    ModelFiles(tmp_path, ModelDescription(layout), silent_logger()).write(
+        EvaluatedModel(mean, "{}")
+    )
     assert metadata_of(model_file(tmp_path, 7))["digest"] == mean.digest()
     order_rollback(tmp_path, 7)
     assert metadata_of(tmp_path / ROLLBACK_FILE)["digest"] == itself.digest()

@@ -9,11 +9,11 @@ from safetensors.numpy import save_file
 
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
 from hetertrain_cloud.evaluation.harm import Harm
-from hetertrain_cloud.evaluation.rounds import Entry, Rounds
-from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, Rollback, Suspect, write_rollbacks
+from hetertrain_cloud.evaluation.rounds import RoundEntry, Rounds
+from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, OwnRollback, Suspect, write_rollbacks
 from hetertrain_core.evaluation.evaluation import Headline, Result
 from hetertrain_core.evaluation.messages import Candidate
-from hetertrain_core.evaluation.outliers import Evidence, Probed, error_ratio
+from hetertrain_core.evaluation.outliers import OutlierEvidence, Probed, error_ratio
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.transport import mqtt
@@ -21,7 +21,7 @@ from tests.support.builders import make_state
 
 ERROR = Headline("m", "min")
 SOUND, BEST, PREVIOUS, NEWEST = 10, 20, 30, 40
-EVIDENCE = Evidence(version=NEWEST, metric="m", value=1e6, usual_value=1, nodes=4)
+EVIDENCE = OutlierEvidence(version=NEWEST, metric="m", value=1e6, usual_value=1, nodes=4)
 ODD = Suspect(
     evidence=EVIDENCE,
     sound_version=SOUND,
@@ -42,7 +42,7 @@ def target(sound=1.0, best=3.0, newest=9.0, *, odd=ODD, earlier=(), first=0, is_
     errors = {SOUND: sound, BEST: best, PREVIOUS: best, NEWEST: newest}
     found = {version: results(1e6, 1e6, error, 0.1) for version, error in errors.items()}
     entries = {
-        v: Entry(Candidate(request=1, version=v, blob="0" * 32), "", 0, is_complete, found[v])
+        v: RoundEntry(Candidate(request=1, version=v, blob="0" * 32), "", 0, is_complete, found[v])
         for v in (BEST, PREVIOUS, NEWEST)
     }
     rounds = Rounds(entries, NEWEST, BEST, left_out=frozenset({"car-0"}))
@@ -60,7 +60,7 @@ def verdict(errors, *, cars=5, learnt=0.9, **odd):
         said = {"metrics": {"m": error}, "agreement": learnt if version == SOUND else 0.9}
         found = {name: Probed(node=name, **said) for name in names}
         candidate = Candidate(request=1, version=version, blob="0" * 32)
-        entries[version] = Entry(candidate, "", 0, is_complete=True, results=found)
+        entries[version] = RoundEntry(candidate, "", 0, is_complete=True, results=found)
     rounds = Rounds(entries, NEWEST, PREVIOUS, dict.fromkeys(["car-0", *names], 0.0))
     suspects = {"car-0": replace(ODD, **{"is_suspended": False, "is_stalled": True} | odd)}
     harm = Harm(rounds, ERROR, suspects, (), 0, lambda version: entries[version].results)
@@ -112,7 +112,7 @@ def test_the_model_gets_no_time_to_learn_a_contrary_node(agreement, wanted):
 def test_nodes_that_may_be_faulty_have_no_say_in_the_best_version(doubted, best):
     found = {BEST: results(9, 9, 1, 1, 1), NEWEST: results(1, 1, 1.1, 1.1, 1.1)}
     entries = {
-        v: Entry(Candidate(request=0, version=v, blob="0" * 32), "", 0, True, each)
+        v: RoundEntry(Candidate(request=0, version=v, blob="0" * 32), "", 0, True, each)
         for v, each in found.items()
     }
     rounds = Rounds(entries, NEWEST, BEST, doubted=frozenset(doubted))
@@ -141,7 +141,7 @@ def test_a_job_never_goes_back_beyond_an_operators_rollback():
 
 
 def test_each_node_causes_one_rollback_and_on_evidence_from_after_the_last():
-    last = Rollback(nodes=("other",), harmed=PREVIOUS, to=SOUND, is_pending=False, version=35)
+    last = OwnRollback(nodes=("other",), harmed=PREVIOUS, to=SOUND, is_pending=False, version=35)
     assert target(earlier=[last], first=35) == SOUND
     assert target(earlier=[replace(last, nodes=("car-0",))], first=35) is None
     assert target(earlier=[replace(last, version=45)], first=45) is None
@@ -179,7 +179,7 @@ def test_the_service_rolls_back_without_ending_and_keeps_its_nodes(tmp_path):
     for _ in range(100):
         if on_nodes.rounds.challenger is None:
             service._work()
-    on_nodes.rollbacks.append(Rollback(nodes=("odd",), harmed=0, to=0))
+    on_nodes.rollbacks.append(OwnRollback(nodes=("odd",), harmed=0, to=0))
     service._driver.store.note(ROLLBACKS_NOTE, write_rollbacks(on_nodes.rollbacks))
 
     assert service._work()

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from hetertrain_cloud.decisions.divergence import Point, find_divergence
-from hetertrain_cloud.evaluation.files import Subject
+from hetertrain_cloud.evaluation.files import EvaluatedModel
 from hetertrain_cloud.evaluation.groups_file import write_groups
 from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_cloud.evaluation.sampling import CHECKS_MAX, SAMPLE_NODES, round_share
@@ -91,7 +91,7 @@ class Road:
                 self.version += 1
                 model = replace(self.driver.machine.checkpoint, version=self.version)
                 on_nodes.count([SimpleNamespace(node=car.node) for car in cars], self.version)
-                on_nodes.propose(partial(Subject, model, "{}"), self.now, ends_sync=False)
+                on_nodes.propose(partial(EvaluatedModel, model, "{}"), self.now, ends_sync=False)
             if self.gateway:
                 online["depot"] = replace(self.gateway, votes=(len(cars), 0))
             else:

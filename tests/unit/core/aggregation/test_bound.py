@@ -17,7 +17,7 @@ from hetertrain_core.learning.layout import ParameterLayout
 from hetertrain_core.learning.policy import SYNC_PRESETS, Statistics, WeightPolicy
 from hetertrain_core.learning.strategies import AUTO, StrategyConfig
 from hetertrain_core.protocol.frames import pack
-from hetertrain_core.protocol.messages import Outcome
+from hetertrain_core.protocol.messages import UpdateOutcome
 from hetertrain_core.protocol.model import Checkpoint
 from tests.support.builders import SIZE, make_update
 
@@ -43,7 +43,7 @@ def update_of(cloud, node, norm, base=None):
 
 def moved_by(cloud, content):
     before = cloud.checkpoint.vector
-    assert cloud.handle(content, 0.0).verdict.outcome is Outcome.MERGED
+    assert cloud.handle(content, 0.0).verdict.outcome is UpdateOutcome.MERGED
     return np.linalg.norm(cloud.checkpoint.vector - before)
 
 

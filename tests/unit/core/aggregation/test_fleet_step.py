@@ -17,7 +17,13 @@ from hetertrain_cloud.aggregator.upgrade.old_recipes import RECIPES
 from hetertrain_cloud.control.jobs.models import order_rollback
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_core.aggregation.fleet_step import Apart, fleet_step
-from hetertrain_core.aggregation.momentum import MOMENTUM, TURN_MOMENTUM, TURNS, Block, Together
+from hetertrain_core.aggregation.momentum import (
+    MOMENTUM,
+    TURN_MOMENTUM,
+    TURNS,
+    MatrixBlock,
+    Together,
+)
 from hetertrain_core.aggregation.server_step import ServerOptimizer, server_step
 from hetertrain_core.learning.layout import VARIANCE
 from hetertrain_core.learning.policy import SYNC_PRESETS
@@ -134,7 +140,7 @@ def test_the_velocity_ends_when_the_fleet_parts_or_older_nodes_join(phase: Apart
 
 def after_turns(deltas, *, normalised_values=0, state=None, recipe=RECIPE):
     """Return how far turns move a matrix of two by two large weights."""
-    block = Block(slice(0, 4), 2, slice(0, 2), slice(0, 2), normalised_values)
+    block = MatrixBlock(slice(0, 4), 2, slice(0, 2), slice(0, 2), normalised_values)
     weights, state = np.full(4, 100, np.float32), state or {}
     for delta in deltas:
         state = fleet_step(weights, np.float32(delta), state, Apart(50), [block], recipe)
@@ -161,7 +167,7 @@ def test_turns_with_batch_norm_get_momentum_unless_their_job_or_journal_is_older
     ("recipe", "digest"), [("0.6", "e6eedc92960badba"), ("0.7", "250eff017e2a215e")]
 )
 def test_turns_replay_to_the_bits_of_their_release(recipe, digest):
-    block = Block(slice(0, 12), 3, slice(0, 3), slice(0, 4))
+    block = MatrixBlock(slice(0, 12), 3, slice(0, 3), slice(0, 4))
     weights, state = np.ones(12, np.float32), {}
     for turn in range(400):
         delta = np.float32((np.arange(12) ** 2 + 5 * turn) % 17 - 8) / np.float32(50)

@@ -15,7 +15,7 @@ from hetertrain_core.learning.layout import ParameterLayout
 from hetertrain_core.learning.policy import SYNC_PRESETS, VALUE_LIMIT_MAX, Statistics, WeightPolicy
 from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.protocol.frames import pack
-from hetertrain_core.protocol.messages import Outcome, Reason, Verdict
+from hetertrain_core.protocol.messages import Reason, UpdateOutcome, Verdict
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_edge.updates.gateway import Gateway
 from hetertrain_vehicle.worker.worker import Worker
@@ -60,7 +60,9 @@ def test_large_values_add_up_alike_in_any_order_and_through_gateways():
     digests = set()
     for contents in (updates, updates[::-1], [as_bundle(updates[3:], 2), as_partial(updates[:3])]):
         cloud = cloud_with(LARGE)
-        assert {cloud.handle(each, 0.0).verdict.outcome for each in contents} == {Outcome.MERGED}
+        assert {cloud.handle(each, 0.0).verdict.outcome for each in contents} == {
+            UpdateOutcome.MERGED
+        }
         digests.add(cloud.open.digest())
     assert len(digests) == 1
 
@@ -91,7 +93,7 @@ def test_a_refusal_names_the_tensor_with_the_largest_value():
 def test_a_version_is_full_before_its_sums_could_overflow(wrap):
     largest = np.eye(SIZE, dtype=np.float32)[0] * np.float32(VALUE_LIMIT_MAX)
     updates, cloud = [make_update(f"n{i}", 1, largest) for i in range(1025)], cloud_with(LARGE)
-    assert cloud.handle(as_partial(updates[1:]), 0.0).verdict.outcome is Outcome.MERGED
+    assert cloud.handle(as_partial(updates[1:]), 0.0).verdict.outcome is UpdateOutcome.MERGED
     assert cloud.handle(wrap(updates[:1], 2), 0.0).verdict.reason == Reason.FULL
     assert cloud.open.groups[0].sums[0] == 2**62
 
@@ -132,7 +134,7 @@ def test_a_node_without_evidence_of_sound_training_hides_nothing(losses):
 def test_a_node_keeps_to_the_limit_of_an_older_gateway():
     worker = started(LARGE)
     assert sent(worker, (9.0, 5.0))[0] == 50_000
-    refusal = {"outcome": Outcome.QUARANTINED, "reason": Reason.TOO_LARGE, "limit": 1024.0}
+    refusal = {"outcome": UpdateOutcome.QUARANTINED, "reason": Reason.TOO_LARGE, "limit": 1024.0}
     worker.handle(Verdict(node="n0", seq=1, **refusal), 0.0)
     assert sent(worker, (5.0, 5.0), now=200.0)[0] == 512
 

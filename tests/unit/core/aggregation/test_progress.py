@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hetertrain_cloud.control.queries.evaluation_view import measurements
-from hetertrain_core.aggregation.pacing.progress import Evidence, Progress
+from hetertrain_core.aggregation.pacing.progress import JobProgress, ProgressEvidence
 from hetertrain_core.learning.algorithm import window_updates
 from hetertrain_core.learning.policy import SYNC_PRESETS
 from hetertrain_core.learning.recipe import DAY, RECIPE
@@ -26,7 +26,7 @@ def passes(progress, cars, losses, *, news=News.NONE, noise=0.0, is_together=Fal
     rng, verdicts = np.random.default_rng(1), []
     for loss in losses:
         for car, own in enumerate(loss * rng.lognormal(0, noise, cars)):
-            update = Evidence(str(car), 20, 5000, own, news)
+            update = ProgressEvidence(str(car), 20, 5000, own, news)
             progress.on_update(update, cars, is_together=is_together)
         if gain is not None:
             progress.on_result(gain)
@@ -35,7 +35,7 @@ def passes(progress, cars, losses, *, news=News.NONE, noise=0.0, is_together=Fal
 
 
 def settled(cars):
-    progress = Progress()
+    progress = JobProgress()
     while not progress.is_settled:
         passes(progress, cars, [1.0])
     return progress
@@ -44,21 +44,21 @@ def settled(cars):
 @pytest.mark.parametrize("loss", [1.0, 0.0, -3.0])
 @pytest.mark.parametrize(("cars", "turns"), [(10, 23), (300, 5), (3000, 4)])
 def test_a_larger_fleet_needs_fewer_turns_of_each_car_to_settle(cars, turns, loss):
-    verdicts = passes(Progress(), cars, [loss] * turns)
+    verdicts = passes(JobProgress(), cars, [loss] * turns)
     assert (verdicts[turns // 2 - 1], verdicts[-1]) == (False, True)
 
 
 @pytest.mark.parametrize(("cars", "turns", "noise"), [(1, 1500, 0.05), (300, 30, 0.2)])
 def test_slow_and_noisy_progress_is_no_plateau(cars, turns, noise):
-    assert not any(passes(Progress(), cars, np.arange(1, turns) ** -0.15, noise=noise))
+    assert not any(passes(JobProgress(), cars, np.arange(1, turns) ** -0.15, noise=noise))
 
 
 def test_a_negative_loss_that_falls_is_progress():
-    assert not any(passes(Progress(), 300, -1 - np.arange(12) / 5))
+    assert not any(passes(JobProgress(), 300, -1 - np.arange(12) / 5))
 
 
 def test_latecomers_that_begin_with_a_small_loss_do_not_keep_the_fleet_training():
-    progress = Progress()
+    progress = JobProgress()
     passes(progress, 1, np.geomspace(1, 1e-4, 96), is_together=True)
     memorising = (0.99**n * np.array([1e-4, 1, 1, 1]) for n in range(150))
     assert passes(progress, 4, memorising, is_together=True)[-1]
@@ -68,7 +68,7 @@ def test_latecomers_that_begin_with_a_small_loss_do_not_keep_the_fleet_training(
 @pytest.mark.parametrize(("sound", "settles"), [(1.0, True), (0.98, False)])
 def test_one_faulty_car_neither_ends_a_job_nor_prolongs_it(faulty, sound, settles):
     losses = (np.array([faulty, *[sound] * 4]) ** n for n in range(40))
-    assert passes(Progress(), 5, losses)[-1] == settles
+    assert passes(JobProgress(), 5, losses)[-1] == settles
 
 
 def test_a_version_keeps_the_fleets_loss_over_a_restart(tmp_path):
@@ -104,11 +104,11 @@ def test_a_flood_of_one_cars_uninvited_updates_ends_no_window(tmp_path):
 @pytest.mark.parametrize(("active", "fleet"), [(1, 1), (1, 2), (2, 4), (3, 5), (3, 100), (30, 900)])
 @pytest.mark.parametrize(("loss", "news"), [(3.0, News.SOME), (1.0, News.MUCH)])
 def test_a_few_benches_settle_and_wake_a_job_while_the_rest_is_parked(active, fleet, loss, news):
-    progress, benches = Progress(), cycle(map(str, range(active)))
+    progress, benches = JobProgress(), cycle(map(str, range(active)))
 
     def train(updates, *said):
         for node in islice(benches, updates):
-            progress.on_update(Evidence(node, 8, 5000, *said), fleet, is_together=False)
+            progress.on_update(ProgressEvidence(node, 8, 5000, *said), fleet, is_together=False)
         return progress.is_settled
 
     assert train(3 * int(window_updates(fleet, False, RECIPE.stopping) + 1), 1.0, News.NONE)
@@ -119,14 +119,14 @@ def test_a_few_benches_settle_and_wake_a_job_while_the_rest_is_parked(active, fl
 def test_one_car_does_not_wake_a_small_fleet(cars):
     progress = settled(cars)
     for _ in range(50):
-        progress.on_update(Evidence("0", 8, 5000, 9.0, News.MUCH), cars, is_together=False)
+        progress.on_update(ProgressEvidence("0", 8, 5000, 9.0, News.MUCH), cars, is_together=False)
     assert progress.is_settled
 
 
 def test_held_out_results_decide_once_they_have_moved():
-    falling, overfitted = 0.9 ** np.arange(6), Progress()
-    assert not any(passes(Progress(), 300, falling, gain=0.0))
-    assert not any(passes(Progress(), 300, [1.0] * 9, gain=0.006))
+    falling, overfitted = 0.9 ** np.arange(6), JobProgress()
+    assert not any(passes(JobProgress(), 300, falling, gain=0.0))
+    assert not any(passes(JobProgress(), 300, [1.0] * 9, gain=0.006))
     overfitted.on_result(0.5)
     assert passes(overfitted, 300, falling, gain=-0.1)[-1]
     overfitted.on_result(0.02)
@@ -140,7 +140,7 @@ def test_held_out_results_decide_once_they_have_moved():
 def test_two_dozen_turns_on_harder_data_wake_a_fleet_of_any_size(cars, loss, news, wakes):
     progress = settled(cars)
     for car in islice(cycle(range(cars)), 24):
-        progress.on_update(Evidence(str(car), 8, 5000, loss, news), cars, is_together=False)
+        progress.on_update(ProgressEvidence(str(car), 8, 5000, loss, news), cars, is_together=False)
     assert progress.is_settled != wakes
 
 
@@ -154,22 +154,24 @@ def test_a_small_fleet_notices_a_jump_at_once_and_a_slow_drift_but_no_noise():
 def test_new_data_wakes_a_job_once_half_of_the_fleet_has_it(renewed, wakes):
     progress = settled(300)
     for car in range(renewed):
-        progress.on_update(Evidence(str(car), 8, 5000, 1.0, News.MUCH), 300, is_together=False)
+        progress.on_update(
+            ProgressEvidence(str(car), 8, 5000, 1.0, News.MUCH), 300, is_together=False
+        )
     assert progress.is_settled != wakes
 
 
 def test_the_higher_loss_of_turns_does_not_wake_a_depot():
-    progress, cars = Progress(), cycle(map(str, range(20)))
+    progress, cars = JobProgress(), cycle(map(str, range(20)))
     while not progress.is_settled:
-        progress.on_update(Evidence(next(cars), 20, 5000, 1.0, 0), 20, is_together=True)
+        progress.on_update(ProgressEvidence(next(cars), 20, 5000, 1.0, 0), 20, is_together=True)
     assert all(passes(progress, 20, [1.5] * 5, news=News.SOME, is_together=True))
     assert not passes(progress, 20, [2.0], news=News.SOME, is_together=True)[-1]
 
 
 def test_the_record_outlives_a_restart_but_not_a_rollback():
     plain = json.loads(json.dumps(settled(10).to_plain()))
-    assert passes(Progress.from_plain(plain, "", RECIPE), 10, [1, 3], news=1) == [True, False]
-    assert not Progress.from_plain(plain, "another run", RECIPE).is_settled
+    assert passes(JobProgress.from_plain(plain, "", RECIPE), 10, [1, 3], news=1) == [True, False]
+    assert not JobProgress.from_plain(plain, "another run", RECIPE).is_settled
 
 
 @pytest.mark.parametrize(("deferring", "rests"), [(1, True), (0, False)])
@@ -179,7 +181,7 @@ def test_the_verdict_passes_through_a_gateway_and_older_agents_keep_their_vote(d
     cloud.say("gateway", role=GATEWAY_ROLE, votes=(1, 1), deferring=deferring, need=None)
     assert cloud.told["gateway"].steps_max == 120
     cloud.turns.on_evidence(
-        [Evidence(car, 8, 100, 1.0, News.NONE) for car in "abc" * 74], cloud.now
+        [ProgressEvidence(car, 8, 100, 1.0, News.NONE) for car in "abc" * 74], cloud.now
     )
     cloud.wait(1)
     behind.turns.follow(cloud.told["gateway"], behind.now)

@@ -15,8 +15,8 @@ from hetertrain_core.aggregation.update import Partial
 from hetertrain_core.learning.policy import SYNC_PRESETS, Statistics, WeightPolicy
 from hetertrain_core.learning.recipe import RECIPE
 from hetertrain_core.protocol.events import Tick
-from hetertrain_core.protocol.messages import Outcome
-from hetertrain_edge.updates.gateway import Batch, Gateway
+from hetertrain_core.protocol.messages import UpdateOutcome
+from hetertrain_edge.updates.gateway import ForwardedBatch, Gateway
 from tests.support.builders import LAYOUT, SIZE, make_aggregator, make_model, make_update, seen
 
 SAP = replace(SYNC_PRESETS["sap"], cut_fraction=0.25, sync_seconds=None)
@@ -33,7 +33,7 @@ class Fleet:
         for node in nodes:
             self.machine.handle(seen(node), 0.0)
 
-    def send(self, node: str, size: float, now: float, **said: int) -> Outcome:
+    def send(self, node: str, size: float, now: float, **said: int) -> UpdateOutcome:
         self.seqs[node] += 1
         delta = self.rng.normal(0, size, SIZE).astype(np.float32)
         said = {"base_version": self.machine.checkpoint.version} | said
@@ -61,7 +61,7 @@ def test_one_node_that_floods_does_not_decide_what_is_usual() -> None:
                 fleet.send("chatty", 1e-6, float(second), examples=1, steps=1)
             outcomes[fleet.send(node, 0.1, float(second))] += 1
         fleet.tick(second + 0.5)
-    assert outcomes == {Outcome.MERGED: 400}
+    assert outcomes == {UpdateOutcome.MERGED: 400}
     assert fleet.usual.norm_median == pytest.approx(0.1 * SIZE**0.5, rel=0.3)
     assert fleet.usual.examples_cap == 400
 
@@ -76,7 +76,7 @@ def test_a_quiet_node_that_sends_more_often_locks_nobody_out() -> None:
                 base = max(0, fleet.machine.checkpoint.version - 20)
                 outcomes[fleet.send(node, 0.3, float(second), base_version=base)] += 1
         fleet.tick(second + 0.5)
-    assert outcomes == {Outcome.MERGED: 100}
+    assert outcomes == {UpdateOutcome.MERGED: 100}
 
 
 @pytest.mark.parametrize("change", [1000.0, 0.001])
@@ -86,7 +86,7 @@ def test_what_is_usual_follows_a_fleet_whose_work_changes(change: float) -> None
         size = 0.01 * (change if second >= 10 else 1.0)
         for node in HONEST:
             outcomes[fleet.send(node, size, float(second))] += 1
-    assert outcomes == {Outcome.MERGED: 60 * len(HONEST)}
+    assert outcomes == {UpdateOutcome.MERGED: 60 * len(HONEST)}
     assert fleet.usual.norm_median == pytest.approx(0.01 * change * SIZE**0.5, rel=0.5)
 
 
@@ -96,7 +96,7 @@ def test_work_over_the_limit_is_scaled_down_to_it_and_heard_through_a_crash() ->
         fleet.send(node, 0.1, 0.0)
     before, limit = fleet.machine.checkpoint.vector, fleet.usual.norm_limit
     for node in HONEST[:5]:
-        assert fleet.send(node, 90.0, 1.0) is Outcome.MERGED
+        assert fleet.send(node, 90.0, 1.0) is UpdateOutcome.MERGED
     fleet.tick(1.5)
     assert fleet.machine.checkpoint.version == 5
     moved = float(np.linalg.norm(fleet.machine.checkpoint.vector - before))
@@ -169,13 +169,16 @@ def test_a_flood_moves_the_model_no_further_than_a_few_updates(
         verdict = fleet.machine.handle(update, 1.0).verdict
         refused[verdict.outcome] += 1
     for node in HONEST[:4]:
-        assert fleet.send(node, 0.1, 1.0) is Outcome.MERGED
+        assert fleet.send(node, 0.1, 1.0) is UpdateOutcome.MERGED
     fleet.tick(9.0)
     assert fleet.machine.checkpoint.version == 2
     moved = float(np.linalg.norm(fleet.machine.checkpoint.vector - before))
     honest = 4 * 0.1 * SIZE**0.5
     assert moved < (RECIPE.weighing.share_updates * limit + honest) / 5
-    assert refused.keys() <= {Outcome.MERGED, Outcome.REJECTED}  # The rest is its node's again.
+    assert refused.keys() <= {
+        UpdateOutcome.MERGED,
+        UpdateOutcome.REJECTED,
+    }  # The rest is its node's again.
 
 
 def test_several_updates_of_an_honest_node_in_one_cut_all_count() -> None:
@@ -183,7 +186,7 @@ def test_several_updates_of_an_honest_node_in_one_cut_all_count() -> None:
     for node in HONEST[:5]:
         fleet.send(node, 0.1, 0.0)
     outcomes = {fleet.send("n0", 0.5, 1.0) for _ in range(RECIPE.weighing.share_updates)}
-    assert outcomes == {Outcome.MERGED}
+    assert outcomes == {UpdateOutcome.MERGED}
 
 
 @pytest.mark.slow
@@ -196,7 +199,7 @@ def test_a_cell_without_its_cloud_takes_a_days_work_and_no_flood() -> None:
         version=0,
         statistics=usual,
     )
-    cell.in_flight = Batch((), "")
+    cell.in_flight = ForwardedBatch((), "")
     honest, flood = Counter(), Counter()
     for second in range(1000):
         update = make_update("n0", second, 1.0)
@@ -204,5 +207,5 @@ def test_a_cell_without_its_cloud_takes_a_days_work_and_no_flood() -> None:
         for seq in range(40):
             update = make_update("evil", 40 * second + seq, 3.0)
             flood[cell.handle(update, float(second)).verdict.outcome] += 1
-    assert honest == {Outcome.MERGED: 1000}
-    assert flood[Outcome.MERGED] <= RECIPE.weighing.share_updates * 1000 / SAP.cut_seconds
+    assert honest == {UpdateOutcome.MERGED: 1000}
+    assert flood[UpdateOutcome.MERGED] <= RECIPE.weighing.share_updates * 1000 / SAP.cut_seconds

@@ -12,7 +12,7 @@ from pydantic import ValidationError
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.nodes.parked import parked_nodes
 from hetertrain_cloud.schemas.options.job_options import JobOptions
-from hetertrain_core.aggregation.pacing.progress import Evidence
+from hetertrain_core.aggregation.pacing.progress import ProgressEvidence
 from hetertrain_core.aggregation.pacing.turns import STUCK_SECONDS, Turns
 from hetertrain_core.learning.recipe import DAY, HOUR, RECIPE
 from hetertrain_core.link.uplink.heartbeat import Heartbeat
@@ -109,7 +109,9 @@ def test_the_loss_lengthens_turns_only_while_the_job_improves_quickly():
         for loss in losses:
             window = cell.turns.progress.window
             while cell.turns.progress.window == window:
-                cell.turns.on_evidence([Evidence(n, 8, 10_000, loss, 0) for n in "abcd"], cell.now)
+                cell.turns.on_evidence(
+                    [ProgressEvidence(n, 8, 10_000, loss, 0) for n in "abcd"], cell.now
+                )
         cell.wait(DAY)
         cell.say("a")
         cell.leave("a")

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from hetertrain_core import codec
 from hetertrain_core.base.errors import PayloadError
 from hetertrain_core.codec.indices import decode_gaps, encode_gaps, plan_gaps
-from hetertrain_core.codec.levels import LEVEL_MAX, Block, Reader, write_block
+from hetertrain_core.codec.levels import LEVEL_MAX, LevelBlock, Reader, write_block
 from tests.support.paths import ROOT
 
 HEADER = struct.Struct("<BBHIff")
@@ -151,7 +151,10 @@ def test_levels_survive_whatever_their_size_and_number(
         found[rng.random(size) > share] = 0
         found[rng.integers(size)] = -largest
         kept = np.flatnonzero(found).astype(np.int32)
-        for block in (Block(size, None, found.astype(np.int16)), Block(size, kept, found[kept])):
+        for block in (
+            LevelBlock(size, None, found.astype(np.int16)),
+            LevelBlock(size, kept, found[kept]),
+        ):
             reader = Reader(np.frombuffer(write_block(block), np.uint8))
             read, again = reader.block(size), np.zeros(size, np.int64)
             again[... if read.places is None else read.places] = read.levels

@@ -5,7 +5,7 @@ import pytest
 
 from hetertrain_core.base.errors import PayloadError
 from hetertrain_core.codec import Tensor
-from hetertrain_core.codec.planes import DONE, INDEX, Replica, Source, near
+from hetertrain_core.codec.planes import DONE, INDEX, PlaneReplica, PlaneSource, near
 
 SIZE = 100_003
 HELD, NOISE = np.random.default_rng(0).standard_normal((2, SIZE), np.float32)
@@ -15,7 +15,7 @@ ROUNDED = near(MOVED, HELD, [Tensor(SIZE)])
 
 def cost(wanted, base):
     """Rebuild a model, and return the bytes in model sizes."""
-    source, replica, num_bytes = Source(wanted), Replica(base.copy()), 0
+    source, replica, num_bytes = PlaneSource(wanted), PlaneReplica(base.copy()), 0
     for stage in range(DONE):
         segments = np.flatnonzero(replica.stages == stage)
         num_bytes += len(content := source.read(stage, segments))
@@ -58,4 +58,4 @@ def test_rounding_is_slight_and_spares_statistics_small_and_frozen_tensors():
 @pytest.mark.parametrize(("segment", "num_bytes"), [(0, 4), (400, 5)])
 def test_a_malformed_answer_is_refused(segment, num_bytes):
     with pytest.raises(PayloadError, match="not stage 0"):
-        Replica(HELD.copy()).write(INDEX, np.array([segment]), bytes(num_bytes))
+        PlaneReplica(HELD.copy()).write(INDEX, np.array([segment]), bytes(num_bytes))

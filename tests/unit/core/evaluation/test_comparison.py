@@ -6,7 +6,7 @@ from math import nan
 import pytest
 from pydantic import TypeAdapter
 
-from hetertrain_cloud.decisions.divergence import Score, has_drifted
+from hetertrain_cloud.decisions.divergence import FleetScore, has_drifted
 from hetertrain_cloud.text.comparison_text import verdict_text
 from hetertrain_core.evaluation.comparison import Gain, gain_over
 from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
@@ -54,7 +54,7 @@ def test_results_that_may_be_of_different_data_are_no_evidence():
 )
 def test_drift_is_a_clearly_higher_error_on_more_than_one_node(now, is_drift):
     def score(values):
-        return Score.of(summarise(results(*values).values()).figures["mae"], values)
+        return FleetScore.of(summarise(results(*values).values()).figures["mae"], values)
 
     assert has_drifted(MAE, score((1.0, 2.0, 3.0)), score(now)) == is_drift
 

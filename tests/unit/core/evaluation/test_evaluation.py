@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, ROSTER_SECONDS, Entry, Rounds
+from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, ROSTER_SECONDS, RoundEntry, Rounds
 from hetertrain_cloud.store.history import LADDER, JobHistory, open_store
 from hetertrain_cloud.store.records.headline_record import NotedHeadline
 from hetertrain_core.base.errors import TaskError
@@ -142,7 +142,9 @@ def test_the_best_version_does_not_live_on_the_easy_data_of_its_day():
 
 
 def test_a_best_version_that_nobody_can_evaluate_again_keeps_its_figure():
-    old = Entry(Candidate(request=1, version=1, blob="0" * 64), "", 0.0, inherited={"mae": 1.0})
+    old = RoundEntry(
+        Candidate(request=1, version=1, blob="0" * 64), "", 0.0, inherited={"mae": 1.0}
+    )
     rounds = Rounds({1: old}, incumbent=1)
     play(rounds, 2, 1.0)
     rounds.take(Result(node="a", metrics={"mae": 2.0}, version=2, request=None))

@@ -5,8 +5,8 @@ from math import inf, nan
 
 import pytest
 
-from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, ROSTER_SECONDS, Entry
-from hetertrain_cloud.evaluation.watch import Watch
+from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, ROSTER_SECONDS, RoundEntry
+from hetertrain_cloud.evaluation.watch import OutlierWatch
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_cloud.store.suspects import read_suspects, write_suspects
 from hetertrain_core.evaluation.evaluation import Headline, Result
@@ -91,7 +91,7 @@ def test_an_agreement_needs_two_finite_errors(value, chance):
 
 def entry(version, odd):
     candidate = Candidate(request=version, version=version, blob="0" * 64)
-    return Entry(candidate, "", 0.0, is_complete=True, results=results(odd, version=version))
+    return RoundEntry(candidate, "", 0.0, is_complete=True, results=results(odd, version=version))
 
 
 def states(watch, *rounds, first=1, untrained=()):
@@ -107,12 +107,12 @@ def states(watch, *rounds, first=1, untrained=()):
 
 
 def test_two_results_in_a_row_name_a_node_and_two_clear_it():
-    assert states(Watch(), STUCK, SOUND, SOUND, STUCK, STUCK, SOUND, SOUND) == "....Un."
+    assert states(OutlierWatch(), STUCK, SOUND, SOUND, STUCK, STUCK, SOUND, SOUND) == "....Un."
 
 
 @pytest.mark.parametrize(("newer", "num_unrelated"), [(SOUND, 0), (STUCK, 2), (None, 2)])
 def test_the_newest_version_of_a_round_decides_on_a_node(newer, num_unrelated):
-    watch, best = Watch(), entry(1, STUCK)
+    watch, best = OutlierWatch(), entry(1, STUCK)
     watch.judge([best], ERROR, 0.0, ())
     best.results = {node: replace(each, request=3) for node, each in best.results.items()}
     rivals = [entry(2, newer)] if newer else []
@@ -124,38 +124,38 @@ def test_the_newest_version_of_a_round_decides_on_a_node(newer, num_unrelated):
 
 @pytest.mark.parametrize(("error", "wanted"), [(900.0, ".nnn."), (9000.0, ".UUn.")])
 def test_an_error_alone_names_a_node_and_only_a_gross_one_counts_as_unrelated(error, wanted):
-    assert states(Watch(), (error,), (error,), (error,), (1.0,), (1.0,)) == wanted
+    assert states(OutlierWatch(), (error,), (error,), (error,), (1.0,), (1.0,)) == wanted
 
 
 @pytest.mark.parametrize(("odd", "wanted"), [(STUCK, ".U"), ((9000.0,), "..")])
 def test_an_initial_model_is_evidence_only_with_an_agreement(odd, wanted):
-    assert states(Watch(), odd, odd, untrained={1}) == wanted
+    assert states(OutlierWatch(), odd, odd, untrained={1}) == wanted
 
 
 @pytest.mark.parametrize(
     ("updates", "error", "is_stalled"), [(3, 8.9, True), (3, 8.0, False), (2, 8.9, False)]
 )
 def test_a_node_has_stalled_if_its_training_has_not_lowered_its_error(updates, error, is_stalled):
-    (watch := Watch()).count(["odd"] * updates, 2)
+    (watch := OutlierWatch()).count(["odd"] * updates, 2)
     states(watch, (9.0, 0.0), (error, 0.0))
     assert watch.suspects["odd"].is_stalled is is_stalled
 
 
 @pytest.mark.parametrize("lacking", [(), (1.0,), (nan, 0.9), (inf, 0.9), (1.0, nan), (1.0, 7.0)])
 def test_missing_or_non_finite_evidence_clears_nobody(lacking):
-    assert states(Watch(), STUCK, STUCK, lacking, lacking, lacking) == ".UUUU"
+    assert states(OutlierWatch(), STUCK, STUCK, lacking, lacking, lacking) == ".UUUU"
 
 
 def test_a_restart_counts_no_result_twice_and_keeps_the_version_from_before():
-    states(watch := Watch(), SOUND, SOUND, STUCK)
-    watch = Watch(read_suspects(write_suspects(watch.suspects)))
+    states(watch := OutlierWatch(), SOUND, SOUND, STUCK)
+    watch = OutlierWatch(read_suspects(write_suspects(watch.suspects)))
     assert states(watch, STUCK, STUCK, first=3) == ".U"
     assert watch.kept == {2}
 
 
 def test_an_included_node_is_no_suspect_and_one_that_is_away_only_if_it_is_suspended():
     for is_suspended in (False, True):
-        states(watch := Watch(), STUCK, STUCK)
+        states(watch := OutlierWatch(), STUCK, STUCK)
         watch.suspects["odd"] = replace(watch.suspects["odd"], is_suspended=is_suspended)
         watch.judge([], ERROR, ROSTER_SECONDS + 1, ())
         assert bool(watch.suspects) is is_suspended

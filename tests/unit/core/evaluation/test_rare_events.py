@@ -9,7 +9,7 @@ import pytest
 from hetertrain import metrics
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.jobs.groups import check_worst
-from hetertrain_cloud.decisions.divergence import Point, Score, find_divergence
+from hetertrain_cloud.decisions.divergence import FleetScore, Point, find_divergence
 from hetertrain_cloud.text.comparison_text import verdict_text
 from hetertrain_core.evaluation.comparison import gain_over
 from hetertrain_core.evaluation.evaluation import Headline, Result, is_better, summarise
@@ -109,7 +109,7 @@ def test_false_alarms_are_harm_and_divergence():
     assert error_ratio(SCORE, noisy, good) > 2
 
     def score(results):
-        return Score.from_figure(summarise(results.values()).figures["m"]).value
+        return FleetScore.from_figure(summarise(results.values()).figures["m"]).value
 
     def point(version, results):
         own = {n: (v, 1000) for n, r in results.items() if (v := r.value("m")) is not None}

@@ -20,7 +20,7 @@ from hetertrain_core.identity.known_brokers import CA_CHARACTERS_MAX, BrokerAddr
 from hetertrain_core.identity.security import load_or_make_key, utc_now
 from hetertrain_core.link.service import ConnectionSettings
 from hetertrain_core.transport import mqtt
-from hetertrain_core.transport.search import Failure
+from hetertrain_core.transport.search import ConnectFailure
 from hetertrain_edge.service import GatewaySettings
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.enrolment import verified
@@ -169,7 +169,7 @@ def test_a_fleet_that_loses_its_broker_asks_spread_out(world):
     search, seconds = world.settings().broker_search("car"), Counter()
     for _ in range(300):
         search.connected(endpoint := search.choose())
-        search.failed(Failure(endpoint, None, return_seconds=30.0))
+        search.failed(ConnectFailure(endpoint, None, return_seconds=30.0))
         seconds[int(search._asks_at)] += 1
     assert min(seconds) >= 15
     assert max(seconds.values()) <= 10

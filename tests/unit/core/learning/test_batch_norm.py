@@ -6,14 +6,14 @@ import numpy as np
 import pytest
 
 from hetertrain_cloud.aggregator.journal import read_record, write_record
-from hetertrain_cloud.decisions.batch_norm_watch import Watch
+from hetertrain_cloud.decisions.batch_norm_watch import BatchNormWatch
 from hetertrain_core import codec
 from hetertrain_core.aggregation.queue import LocalStep
 from hetertrain_core.aggregation.update import Partial, aggregate
 from hetertrain_core.learning.batch_norm.layers import FIXED, is_fixed, layers_of, settle
 from hetertrain_core.learning.batch_norm.reports import (
     NO_NEWS,
-    Batches,
+    LayerInputs,
     decode_report,
     encode_report,
 )
@@ -39,13 +39,13 @@ USUAL = encode_report({"norm": None}, LAYERS)
 
 def report(mean, variance=1.0, noise=0.0):
     return encode_report(
-        {"norm": Batches(np.resize(mean, 2), np.resize(variance, 2), noise)}, LAYERS
+        {"norm": LayerInputs(np.resize(mean, 2), np.resize(variance, 2), noise)}, LAYERS
     )
 
 
 class Cloud:
     def __init__(self, mode="auto", model=START):
-        self.model, self.watch = model, Watch(LAYERS)
+        self.model, self.watch = model, BatchNormWatch(LAYERS)
         self.watch.begin(mode, model)
 
     def expect(self, cars):
@@ -77,7 +77,7 @@ def test_a_layer_with_local_statistics_is_not_concerned(local):
 @pytest.mark.parametrize(("depots_today", "variance"), [(3, 100.0), (1, 1.0)])
 def test_statistics_wait_for_the_other_depots_but_not_for_ever(depots_today, variance):
     """The weights have changed since yesterday, and so have the variances that cars measure."""
-    watch, decisions = Watch(LAYERS), []
+    watch, decisions = BatchNormWatch(LAYERS), []
     watch.begin("on", START)
     watch.fleet_size = 15
     days = [(0, 0, range(4), 1), (1, 0, range(4, 8), 1), (2, 0, range(8, 11), 1)]
@@ -244,7 +244,7 @@ def test_an_excluded_car_has_no_part_in_the_statistics():
 
 
 def check(mean, variance=1.0, *, is_raw=True):
-    found = Batches(np.resize(mean, 2), np.resize(variance, 2), is_raw=is_raw)
+    found = LayerInputs(np.resize(mean, 2), np.resize(variance, 2), is_raw=is_raw)
     return encode_report({"norm": found}, LAYERS, is_fixed=True)
 
 
@@ -302,7 +302,7 @@ def test_confirmed_statistics_are_judged_again_only_by_twice_as_many_cars():
 def test_a_restart_keeps_the_verdict_unless_a_rollback_has_brought_other_statistics():
     (cloud := Cloud(model=SOUND)).hear([fits()] * 4)
     for model, expected in ((SOUND, cloud.watch.fit), (fixed_at(200, 160_000), None)):
-        (watch := Watch(LAYERS)).begin("auto", model, cloud.watch.status, cloud.watch.fit)
+        (watch := BatchNormWatch(LAYERS)).begin("auto", model, cloud.watch.status, cloud.watch.fit)
         assert watch.fit == expected
 
 

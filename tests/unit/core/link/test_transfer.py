@@ -13,7 +13,7 @@ from hetertrain_core.link.downlink.downlink import AWAY_MAX, Downlink
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.frames import pack, unpack, unpack_as
 from hetertrain_core.protocol.link_events import FrameRefused, TransferDeferred
-from hetertrain_core.protocol.messages import Begin, Chunk, Missing, Outcome, Update, Verdict
+from hetertrain_core.protocol.messages import Begin, Chunk, Missing, Update, UpdateOutcome, Verdict
 from hetertrain_core.protocol.model import Checkpoint, Model
 from hetertrain_core.protocol.transfer import Receiver, Sender
 from tests.support.nodes.conversation import CONFIG, STATE, Conversation, content_of, heard
@@ -227,7 +227,9 @@ def test_what_is_larger_than_the_memory_is_refused(monkeypatch: pytest.MonkeyPat
 
 def test_a_verdict_fits_a_packet_however_many_contributions_it_names() -> None:
     known = tuple((f"vehicle-{number}", number) for number in range(32_768))
-    verdict = Verdict(node="edge-1", seq=1, outcome=Outcome.REJECTED, detail="known", known=known)
+    verdict = Verdict(
+        node="edge-1", seq=1, outcome=UpdateOutcome.REJECTED, detail="known", known=known
+    )
     aggregator = ready_to_take()
     aggregator.connected(262_144)
     (sent,) = [item.frame for item in aggregator.answer(verdict, 1.0).send]
@@ -244,5 +246,5 @@ def test_the_last_verdict_does_not_answer_another_content_with_its_number():
             each for frame in frames for each in aggregator.received(topic, frame, 1.0).events
         ]
         arrived.append(any(isinstance(each, Update) for each in events))
-        aggregator.answer(Verdict(node="n0", seq=1, outcome=Outcome.MERGED), 1.0)
+        aggregator.answer(Verdict(node="n0", seq=1, outcome=UpdateOutcome.MERGED), 1.0)
     assert arrived == [True, False, True, False]

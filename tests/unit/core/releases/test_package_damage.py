@@ -20,7 +20,7 @@ from hetertrain_core.releases.files.file_server import FileServer
 from hetertrain_core.releases.packages.packages import archive, digest_of, publish
 from hetertrain_core.transport import mqtt
 from hetertrain_edge.relay.cell_files import CellFiles
-from hetertrain_vehicle.releases.assignment import REPAIRS_MAX, Choice
+from hetertrain_vehicle.releases.assignment import REPAIRS_MAX, JobChoice
 from tests.support.cloud.control import control_plane
 from tests.support.machine.kernels import cap_landlock
 from tests.support.nodes.assignments import choice, order
@@ -36,7 +36,7 @@ def flip(file: Path) -> None:
     file.write_bytes(content)
 
 
-def started(folder: Path) -> Choice:
+def started(folder: Path) -> JobChoice:
     return choice(folder, fleet_key=FINGERPRINT, allow_weak_sandbox=True)
 
 

@@ -6,7 +6,7 @@ import struct
 import numpy as np
 import pytest
 
-from hetertrain_cloud.decisions.fleet_comparison import Difference, difference_of
+from hetertrain_cloud.decisions.fleet_comparison import FleetDifference, difference_of
 from hetertrain_core.releases.canary.shadow import Paired, Pairs
 
 
@@ -96,4 +96,7 @@ def test_an_interval_without_an_upper_bound_shows_no_number_for_it():
     one_of_many = difference_of([vehicle(-0.1)], 300)
 
     assert one_of_many.describe() == "0.900 (too little evidence for an interval)"
-    assert Difference(contrast=1.5, radius=0.5).describe() == "7.000 (95 % interval 3.000 or more)"
+    assert (
+        FleetDifference(contrast=1.5, radius=0.5).describe()
+        == "7.000 (95 % interval 3.000 or more)"
+    )

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.identity.check_in import (
     DEPOT_CHECK_IN_SECONDS,
+    CellJob,
     GatewayFigures,
     Instructions,
-    ShardJob,
 )
 from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.link.uplink.uplink import Uplink
@@ -48,7 +48,7 @@ def test_a_depot_needs_offers_shadows_and_the_code_of_first_and_running_jobs(tmp
     jobs = (WantedJob(job=job, package=file) for job, file in (("a", A), ("b", B), ("c", C)))
     more = Alternatives(earlier=(release(D),), retries=((1, release(E)),))
     frames = (pack(more), release(A)[:-1], pack(Shadows(releases=(release(F),))))
-    running = [ShardJob(name="c", is_running=True, certificate=None)]
+    running = [CellJob(name="c", is_running=True, certificate=None)]
     broker = {"broker_host": "a", "broker_port": 1, "broker_websocket_path": None}
     told = Instructions(is_to_drain=False, jobs=running, certificate="", rights=None, **broker)
     (tmp_path / "instructions.json").write_text(told.model_dump_json())

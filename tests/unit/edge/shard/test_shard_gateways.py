@@ -9,14 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 from hetertrain_core.base.logging import silent_logger
-from hetertrain_core.identity.check_in import GatewayFigures, Instructions, ShardJob
+from hetertrain_core.identity.check_in import CellJob, GatewayFigures, Instructions
 from hetertrain_core.protocol.exchanges.shards import CellPresence
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.messages import Assignment
 from hetertrain_core.transport import mqtt
 from hetertrain_edge.relay.cell_assignments import CellAssignments
-from hetertrain_edge.shard.gateway_process import GatewayProcess
-from hetertrain_edge.shard.gateways import IDLE_SECONDS, STARTING_SECONDS, Gateways
+from hetertrain_edge.shard.gateway_process import ShardGateway
+from hetertrain_edge.shard.gateways import IDLE_SECONDS, STARTING_SECONDS, ShardGateways
 from hetertrain_edge.shard.settings import ShardSettings
 from hetertrain_edge.shard_contract import EMPTY_FILE, OWES_NEWS
 
@@ -27,12 +27,12 @@ class Cell:
     def __init__(self, directory: Path) -> None:
         given = {"node": "c", "control_url": "https://a", "advertised_host": "c"}
         self.settings = ShardSettings(**given, state_directory=directory)
-        self.gateways = Gateways(self.settings, lambda _: {}, lambda *_: None, silent_logger())
+        self.gateways = ShardGateways(self.settings, lambda _: {}, lambda *_: None, silent_logger())
 
     def tell(self, now: float = 0.0, **jobs: bool) -> set[str]:
         """Say which jobs run; return those that have a gateway then."""
-        found = [ShardJob(name=n, is_running=r, certificate="") for n, r in jobs.items()]
-        found.append(ShardJob(name="none", is_running=True, certificate=""))
+        found = [CellJob(name=n, is_running=r, certificate="") for n, r in jobs.items()]
+        found.append(CellJob(name="none", is_running=True, certificate=""))
         self.gateways.take(Instructions.model_construct(jobs=found), now)
         self.gateways.look(CellPresence(), now)
         return set(self.gateways.processes) - {"none"}
@@ -53,7 +53,7 @@ class Cell:
 
 @pytest.fixture
 def cell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cell:
-    monkeypatch.setattr(GatewayProcess, "start", lambda *_: None)
+    monkeypatch.setattr(ShardGateway, "start", lambda *_: None)
     return Cell(tmp_path)
 
 

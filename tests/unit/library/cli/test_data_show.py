@@ -13,7 +13,7 @@ import pytest
 
 from hetertrain._cli import main
 from hetertrain._data.logs.log import Log, Signal
-from hetertrain._data.logs.survey import Survey
+from hetertrain._data.logs.survey import LogSurvey
 from tests.support.logs.can_frames import DBC, frames
 
 
@@ -69,7 +69,7 @@ def test_a_plot_replaces_an_earlier_one_but_no_other_file(logs, tmp_path, capsys
 def test_a_clock_that_is_set_adds_no_time_and_a_thinned_outline_keeps_a_spike():
     times, values = np.append(np.arange(1000), 1.7e9 + np.arange(1000)), np.zeros(2000)
     values[[777, 778]] = 99, np.nan
-    signal, survey = Signal("x", "", times, values), Survey(points=10)
+    signal, survey = Signal("x", "", times, values), LogSurvey(points=10)
     survey.add("trip", Log([signal]), {"x": signal})
     assert survey.seconds == 1999
     (outline,) = survey.plotted[0].outline
@@ -160,6 +160,6 @@ def test_units_are_shown_in_the_locale_c_and_odd_spellings_are_explained(
 @pytest.mark.parametrize(("hold", "gaps"), [(2.5, 4), (25, 1), (30, 0)])
 def test_a_gap_is_a_silence_beyond_the_hold_time(hold, gaps):
     signal = Signal("x", "", np.array([0.0, 10, 20, 30, 56]), np.zeros(5), hold_seconds=hold)
-    (survey := Survey()).add("trip", Log([signal]), {"x": signal})
+    (survey := LogSurvey()).add("trip", Log([signal]), {"x": signal})
     figures = survey.signals["x", ""].figures()
     assert (figures["gaps"], figures["rate_hz"]) == (gaps, 4 / 56)

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from hetertrain import _cli
-from hetertrain._cli.broker_check.broker_properties import Outcome
-from hetertrain._cli.broker_check.burst import Load, Record
-from hetertrain._cli.broker_check.demand import Fleet, demands
+from hetertrain._cli.broker_check.broker_properties import PropertyOutcome
+from hetertrain._cli.broker_check.burst import BurstRecord, Load
+from hetertrain._cli.broker_check.demand import FleetLoad, demands
 from hetertrain._cli.broker_check.load_check import RATE_MAX, BurstTest, Path, judge, plan
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.transport import mqtt
@@ -26,10 +26,10 @@ def _no_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mqtt.Connection, "start", lambda _: pytest.fail("it connected"))
 
 
-def record(per_second: float, delay: float = 0.02, allowance: int = 0) -> Record:
+def record(per_second: float, delay: float = 0.02, allowance: int = 0) -> BurstRecord:
     """Return the record of ``LOAD`` behind a token bucket."""
     times = {n: delay + max(n / 200, (n - allowance) / per_second) for n in range(LOAD.count)}
-    return Record(LOAD, times, num_sent=LOAD.count, seconds=max(times.values()))
+    return BurstRecord(LOAD, times, num_sent=LOAD.count, seconds=max(times.values()))
 
 
 @pytest.mark.parametrize(
@@ -42,11 +42,17 @@ def record(per_second: float, delay: float = 0.02, allowance: int = 0) -> Record
         (NEAR, record(180), record(200), "lacking", "throttles"),
         (NEAR, record(100), record(120), "untested", "this machine, its network"),
         (NEAR, replace(record(180), stalled_seconds=1), None, "untested", "machine stalled"),
-        (NEAR, Record(LOAD, seconds=15), Record(LOAD, seconds=15), "untested", "0 messages"),
+        (
+            NEAR,
+            BurstRecord(LOAD, seconds=15),
+            BurstRecord(LOAD, seconds=15),
+            "untested",
+            "0 messages",
+        ),
     ],
 )
 def test_a_delay_counts_against_the_broker_only_if_nothing_else_explains_it(
-    path: Path, single: Record, spread: Record | None, outcome: str, found: str
+    path: Path, single: BurstRecord, spread: BurstRecord | None, outcome: str, found: str
 ) -> None:
     result = judge(TRIAL, path, single, lambda: spread or pytest.fail("a needless burst"))
 
@@ -55,13 +61,15 @@ def test_a_delay_counts_against_the_broker_only_if_nothing_else_explains_it(
 
 
 def test_a_huge_fleet_gets_a_bounded_burst_that_cannot_pass_it() -> None:
-    fleet = Fleet(vehicles=10**7, online=10**6, model_bytes=10**9)
+    fleet = FleetLoad(vehicles=10**7, online=10**6, model_bytes=10**9)
 
     for trial in plan(fleet, 10).values():
         load = trial.load
         assert load.count <= load.seconds * RATE_MAX.messages + 1
         assert load.num_bytes <= 1.01 * load.seconds * RATE_MAX.bytes
-        assert judge(trial, NEAR, record(200), lambda: record(200)).outcome is Outcome.UNTESTED
+        assert (
+            judge(trial, NEAR, record(200), lambda: record(200)).outcome is PropertyOutcome.UNTESTED
+        )
 
 
 @pytest.mark.parametrize(
@@ -103,5 +111,5 @@ def test_a_bad_fleet_is_refused(
 
 
 def test_a_road_fleet_downloads_no_more_models_than_it_begins_turns():
-    fleet = Fleet(vehicles=100_000, online=10_000, model_bytes=100_000)
+    fleet = FleetLoad(vehicles=100_000, online=10_000, model_bytes=100_000)
     assert demands(fleet)["aggregator"].sends.bytes < 5 * fleet.model_bytes

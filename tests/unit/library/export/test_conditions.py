@@ -8,7 +8,7 @@ from torch import nn
 from hetertrain._export import GRAPH, export_model
 from hetertrain._export.check import open_session
 from hetertrain._export.verdict import judge_files
-from hetertrain._export.verification import Verification
+from hetertrain._export.verification import ExportVerification
 from hetertrain_core.base.errors import TaskError
 
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.slow]
@@ -93,4 +93,4 @@ def test_a_file_of_another_exporter_is_in_doubt_beyond_its_branch(tmp_path):
     torch.onnx.export(
         model, (ROWS,), tmp_path / GRAPH, input_names=["x"], dynamic_axes=axes, dynamo=False
     )
-    assert "time <= 200" in judge_files(tmp_path, model, ROWS, Verification()).doubts[GRAPH]
+    assert "time <= 200" in judge_files(tmp_path, model, ROWS, ExportVerification()).doubts[GRAPH]

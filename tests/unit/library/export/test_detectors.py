@@ -12,7 +12,7 @@ from hetertrain._export import GRAPH, WEIGHTS, export_model
 from hetertrain._export.check import open_session, verify
 from hetertrain._export.inputs import Example
 from hetertrain._export.verdict import judge_files
-from hetertrain._export.verification import Verification
+from hetertrain._export.verification import ExportVerification
 from hetertrain_core.base.errors import TaskError
 from tests.support.tasks.exported.detectors import Listed
 
@@ -23,7 +23,7 @@ IMAGE = torch.rand(3, 32, 48, generator=torch.Generator().manual_seed(0))
 @pytest.fixture
 def exported(tmp_path):
     def exported(model, inputs, **options):
-        with (verification := Verification()).applied():
+        with (verification := ExportVerification()).applied():
             export_model(model, inputs, tmp_path, **options)
         return open_session(tmp_path / GRAPH), verification.doubt
 
@@ -97,7 +97,7 @@ def test_a_detector_that_finds_nothing_is_verified_with_other_weights(exported):
 def test_wrong_boxes_are_not_verified_by_empty_lists(exported, tmp_path):
     exported(model := Listed(prior=-5).eval(), inputs := ([IMAGE],))
     model.stride += 1
-    with (verification := Verification()).applied():
+    with (verification := ExportVerification()).applied():
         verify(model, Example.of(model, inputs), tmp_path / GRAPH, axes={}, tolerance=(1e-3, 1e-4))
     assert "'boxes' is empty" in verification.doubt
 
@@ -135,9 +135,9 @@ def test_a_detector_s_own_export_is_verified_although_it_finds_nothing(exported,
             return super().forward(images)
 
     exported(model := Strict(prior=-5).eval(), ([IMAGE],))
-    assert judge_files(tmp_path, model, inputs, Verification()).doubts == {}
+    assert judge_files(tmp_path, model, inputs, ExportVerification()).doubts == {}
     model.stride += 1
-    assert GRAPH in judge_files(tmp_path, model, inputs, Verification()).doubts
+    assert GRAPH in judge_files(tmp_path, model, inputs, ExportVerification()).doubts
 
 
 def test_a_conversion_to_numpy_hides_no_branch_from_the_check(exported):

@@ -16,7 +16,7 @@ from torch import nn, randn, zeros
 from torch.utils._pytree import tree_leaves
 
 from hetertrain._export import GRAPH, WEIGHTS, export_model
-from hetertrain._export.verification import Verification
+from hetertrain._export.verification import ExportVerification
 from hetertrain_core.base.errors import TaskError
 
 pytestmark = pytest.mark.slow
@@ -231,14 +231,14 @@ def test_a_file_that_is_right_only_near_the_example_is_refused(
     # A call may have other lengths than the file, further arguments, or no fitting one.
     calls = [((), {}), ((), {"x": torch.full((5, 7), 42), "labels": None})]
     reason = f"{kind}.*output 'output'.*clamp the inputs"
-    with Verification(calls).applied(), pytest.raises(TaskError, match=reason):
+    with ExportVerification(calls).applied(), pytest.raises(TaskError, match=reason):
         export_model(model, torch.ones(2, 3), tmp_path)
     assert not (tmp_path / GRAPH).exists()
 
 
 def test_rounding_errors_of_large_values_are_no_difference(tmp_path: Path) -> None:
     odometer = 41000 + torch.rand(64, 8)
-    with Verification([((odometer,), {})]).applied():
+    with ExportVerification([((odometer,), {})]).applied():
         export_model(nn.LayerNorm(8), zeros(2, 8), tmp_path)
 
 
@@ -246,7 +246,7 @@ def test_an_argument_may_be_a_list_of_images(tmp_path: Path) -> None:
     model = Unary(lambda f, x: [{"scores": f(each).flatten()} for each in x], nn.Conv2d(1, 1, 3))
     with pytest.raises(TaskError, match=r"return \(\[tensor\],\)"):
         export_model(model, [zeros(1, 4, 4)], tmp_path)
-    with Verification([(([randn(1, 6, 4), randn(1, 5, 4)],), {})]).applied():
+    with ExportVerification([(([randn(1, 6, 4), randn(1, 5, 4)],), {})]).applied():
         export_model(model, ([zeros(1, 4, 4)],), tmp_path, dynamic_axes={"x_0": {1: "height"}})
     image = randn(1, 9, 4)
     assert_answers(tmp_path, model([image]), x_0=image)

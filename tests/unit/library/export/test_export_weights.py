@@ -10,7 +10,7 @@ from torch import nn
 
 import hetertrain
 from hetertrain._export import GRAPH, WEIGHTS, export_model
-from hetertrain._export.verification import Verification
+from hetertrain._export.verification import ExportVerification
 
 
 class Backbone(nn.Module):
@@ -57,7 +57,7 @@ def test_a_task_can_release_int8_weights_alone(tmp_path):
     task, log = Quantised(), tmp_path / "drive.csv"
     model, release = task.model(), tmp_path / "job" / "current"
     release.mkdir(parents=True)
-    with Verification([((torch.rand(8, 4, 1),), {})]).applied():
+    with ExportVerification([((torch.rand(8, 4, 1),), {})]).applied():
         task.export(model, release)
     assert sum(file.stat().st_size for file in release.iterdir()) < model[2].weight.nbytes / 3
 

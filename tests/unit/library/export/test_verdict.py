@@ -11,7 +11,7 @@ from torch import nn
 
 from hetertrain._export import GRAPH, WEIGHTS, export_model
 from hetertrain._export.verdict import judge_files
-from hetertrain._export.verification import Verification
+from hetertrain._export.verification import ExportVerification
 from tests.support.tasks.exported.own_exports import Wrapped, quantise, write_graph
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # The exporter's.
@@ -37,7 +37,7 @@ def model():
 @pytest.fixture(scope="module")
 def default_export(tmp_path_factory):
     torch.manual_seed(0)
-    with (inner := Verification()).applied():
+    with (inner := ExportVerification()).applied():
         export_model(Net(), X, folder := tmp_path_factory.mktemp("default"))
     return folder, inner
 
@@ -45,7 +45,7 @@ def default_export(tmp_path_factory):
 @pytest.fixture
 def judged(tmp_path, model):
     def judged(inputs=X, inner=None, against=model):
-        return judge_files(tmp_path, against, inputs, inner or Verification())
+        return judge_files(tmp_path, against, inputs, inner or ExportVerification())
 
     return judged
 

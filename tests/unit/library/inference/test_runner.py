@@ -235,9 +235,11 @@ def test_the_file_the_writes_and_the_memory_are_bounded(car, monkeypatch):
 
 
 def test_outputs_too_large_to_save_are_compressed_only_once(car, monkeypatch):
-    compressed, to_bytes = [], pending.Entry.to_bytes
+    compressed, to_bytes = [], pending.PendingPrediction.to_bytes
     monkeypatch.setattr(pending, "BURST_BYTES", 20_000)
-    monkeypatch.setattr(pending.Entry, "to_bytes", lambda e: compressed.append(e) or to_bytes(e))
+    monkeypatch.setattr(
+        pending.PendingPrediction, "to_bytes", lambda e: compressed.append(e) or to_bytes(e)
+    )
     car.install()
     values = np.random.default_rng(0).random((10_000, 1))
     with car.runner() as model:

@@ -10,7 +10,7 @@ import pytest
 from hetertrain._inference import released
 from hetertrain._inference.graph.graph_names import OUTPUTS, graph_names
 from hetertrain._inference.scoring import observer
-from hetertrain._inference.scoring.error_reports import ErrorReports, Subject
+from hetertrain._inference.scoring.error_reports import ErrorReports, ReportSubject
 from hetertrain._inference.scoring.pending_file import PendingFile
 from hetertrain._inference.shadow.shadow_process import encode
 from tests.support.nodes.model_folder import DOUBLE, SAME
@@ -76,7 +76,7 @@ def test_a_stray_label_is_a_wrong_prediction_and_no_failure(car):
 
 
 def test_the_first_pairs_of_a_backlog_get_only_their_share_of_the_reports(car):
-    subject = Subject(car.install(), "b" * 64, (), 40)
+    subject = ReportSubject(car.install(), "b" * 64, (), 40)
     reports = ErrorReports(car.folder, print, has_bursts=True)
     for error, count, backlog in ((10, 100, 900), (0, 900, 0)):
         for _ in range(count):

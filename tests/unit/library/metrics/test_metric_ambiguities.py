@@ -7,7 +7,7 @@ import pytest
 from sklearn import metrics as reference
 
 from hetertrain import metrics
-from hetertrain._inference.scoring.error_reports import Subject
+from hetertrain._inference.scoring.error_reports import ReportSubject
 from hetertrain._inference.scoring.scorer import Scorer
 from hetertrain._inference.scoring.scoring import combined
 from hetertrain_core.base.errors import TrainError
@@ -172,7 +172,7 @@ def test_a_void_label_may_not_swallow_one_of_two_classes(metric, codes):
 
 def scorer(function, warnings):
     made = Scorer(function, lambda code, *_: warnings.append(code), is_driven=False)
-    subject = Subject("digest", "", ("accuracy",), 1)
+    subject = ReportSubject("digest", "", ("accuracy",), 1)
     return lambda output, truth: made.score({"output": output}, truth, subject, "digest")
 
 

@@ -11,8 +11,8 @@ from hetertrain import metrics
 from hetertrain._export import GRAPH, WEIGHTS
 from hetertrain._export.file_figures import worsening
 from hetertrain._export.verdict import judge_files
-from hetertrain._export.verification import Verification
-from hetertrain._sandbox.file_measuring import HeldOut, measure_files
+from hetertrain._export.verification import ExportVerification
+from hetertrain._sandbox.file_measuring import HeldOutModel, measure_files
 from hetertrain._task import make_task
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.evaluation.evaluation import Headline
@@ -40,8 +40,8 @@ def measure(tmp_path, files):
         folders = [write_sample(tmp_path / f"car-{i}", n, i) for i, n in enumerate(counts)]
         model, inputs = tasks[0].model().eval(), tasks[0].inputs()
         save_file(model.state_dict(), weights := tmp_path / "version")
-        doubts = judge_files(files, model, inputs, Verification()).doubts
-        data = HeldOut.of(tasks, folders, weights)
+        doubts = judge_files(files, model, inputs, ExportVerification()).doubts
+        data = HeldOutModel.of(tasks, folders, weights)
         return measure_files(files, doubts, data, inputs=inputs, headline=None, **options)
 
     return measure

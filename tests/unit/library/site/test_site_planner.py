@@ -17,10 +17,10 @@ from hetertrain._cli.multi_machine_plan import report, show
 from hetertrain.site import plan as planner
 from hetertrain.site.alternatives import compare
 from hetertrain.site.plan import (
-    Layer,
-    Link,
+    LayerSizes,
     Placement,
     Plan,
+    RankLink,
     Weight,
     make_plan,
     memory_bytes,
@@ -48,11 +48,11 @@ def random_site(seed, num_layers, num_devices):
         replace(
             device,
             memory_bytes=rng.uniform(2, 5) * 6 * MB * num_layers / num_devices,
-            links=tuple(Link(min(rate, other), 0.001) for other in rates),
+            links=tuple(RankLink(min(rate, other), 0.001) for other in rates),
         )
         for device, rate in zip(profile.devices, rates, strict=True)
     )
-    layers = tuple(Layer("Block", rng.randrange(MB), rng.randrange(2 * MB)) for _ in work)
+    layers = tuple(LayerSizes("Block", rng.randrange(MB), rng.randrange(2 * MB)) for _ in work)
     return tied(replace(profile, layers=layers, devices=devices), MB)
 
 
@@ -233,7 +233,10 @@ def test_data_parallelism_waits_for_a_slow_link_and_leaves_out_a_device_behind_o
     assert slow["data parallelism"] == pytest.approx(4 * (7 + 2) / 3 + 70)
     assert slow["pipeline"] < slow["data parallelism"]
     profile = site([1, 1, 2], rate=8e5)
-    near = [replace(d, links=(Link(math.inf), Link(math.inf), Link(8e5))) for d in profile.devices]
+    near = [
+        replace(d, links=(RankLink(math.inf), RankLink(math.inf), RankLink(8e5)))
+        for d in profile.devices
+    ]
     profile = replace(profile, devices=(*near[:2], profile.devices[2]))
     assert seconds_of(profile)["data parallelism"] == pytest.approx(28)
 

@@ -14,7 +14,7 @@ from hetertrain_core import codec
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.frames import pack, unpack_as
-from hetertrain_core.protocol.messages import Outcome, Update, Verdict
+from hetertrain_core.protocol.messages import Update, UpdateOutcome, Verdict
 from hetertrain_core.protocol.model import Checkpoint, Model
 from hetertrain_core.storage.outbox import Outbox
 from hetertrain_core.storage.store import FILE as STORE
@@ -57,7 +57,7 @@ class Vehicle:
             self.train(REPORT_SECONDS)
         self.driver.handle(mqtt.Disconnected("a tunnel"), self.now)
 
-    def settle(self, outcome: Outcome = Outcome.MERGED) -> Update:
+    def settle(self, outcome: UpdateOutcome = UpdateOutcome.MERGED) -> Update:
         pending = self.outbox.pending()
         assert pending is not None
         verdict = Verdict(node="n0", seq=pending.seq, outcome=outcome)
@@ -96,7 +96,7 @@ def test_an_update_that_is_refused_before_the_first_model_outlives_a_stop(tmp_pa
     first.lose_link()
     first.stop()
     second = Vehicle(tmp_path, has_model=False)
-    refused = second.settle(Outcome.REJECTED)
+    refused = second.settle(UpdateOutcome.REJECTED)
     second.stop()
 
     assert Vehicle(tmp_path).settle() == refused
@@ -109,7 +109,7 @@ def test_a_crash_without_a_link_costs_half_a_minute(tmp_path: Path, *, is_refuse
     first.train(OFFLINE_SECONDS)
     if is_refused:  # The link is back, and the next model takes long to come.
         first.driver.handle(mqtt.Connected(), first.now)
-        in_flight = first.settle(Outcome.REJECTED).steps
+        in_flight = first.settle(UpdateOutcome.REJECTED).steps
         first.train(OFFLINE_SECONDS)
     first.kill()
 

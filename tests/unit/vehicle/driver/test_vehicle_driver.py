@@ -34,9 +34,9 @@ from hetertrain_core.protocol.messages import (
     Begin,
     JobOrder,
     NodeState,
-    Outcome,
     Trained,
     Update,
+    UpdateOutcome,
     Verdict,
 )
 from hetertrain_core.protocol.model import Checkpoint, Model, model_digest
@@ -171,7 +171,7 @@ def test_an_hour_offline_costs_one_update_of_disk_and_all_of_it_arrives_as_one(
     def settle() -> Update:
         pending = outbox.pending()
         assert pending is not None
-        verdict = Verdict(node="n0", seq=pending.seq, outcome=Outcome.MERGED)
+        verdict = Verdict(node="n0", seq=pending.seq, outcome=UpdateOutcome.MERGED)
         driver.handle(mqtt.Received(topics.inbox("n0"), pack(verdict)), now)
         return unpack_as(Update, pending.content)
 
@@ -281,16 +281,16 @@ def test_what_another_cell_may_have_counted_does_not_return_to_the_progress(
         driver, outbox = at_work(tmp_path, wire)
         driver.recover(now)
     late = Verdict(
-        node="n0", seq=1, outcome=Outcome.REJECTED, detail="base version 9 is ahead of 7"
+        node="n0", seq=1, outcome=UpdateOutcome.REJECTED, detail="base version 9 is ahead of 7"
     )
     driver.handle(mqtt.Received(topics.inbox("n0"), pack(late)), now)
     assert outbox.pending() is None
     assert (driver.worker.work.steps > 0) is returns
 
 
-@pytest.mark.parametrize("outcome", [*Outcome])
+@pytest.mark.parametrize("outcome", [*UpdateOutcome])
 def test_a_vehicle_starts_and_trains_on_though_its_pending_update_and_its_note_are_damaged(
-    tmp_path: Path, outcome: Outcome
+    tmp_path: Path, outcome: UpdateOutcome
 ) -> None:
     wire = Wire()
     driver, outbox = at_work(tmp_path, wire)

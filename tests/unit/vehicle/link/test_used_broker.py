@@ -7,12 +7,12 @@ from datetime import timedelta
 import pytest
 
 from hetertrain._cli.doctor import checks_link
-from hetertrain._cli.doctor.run import Status, examine
+from hetertrain._cli.doctor.run import CheckStatus, examine
 from hetertrain._data.live.table import SignalsHeard
 from hetertrain_cloud.control.access.pki.authority import Authority, write_own
 from hetertrain_core.base import config
 from hetertrain_core.identity.enrolment import write_enrolment
-from hetertrain_core.identity.issued import Enrolment
+from hetertrain_core.identity.issued import VerifiedEnrolment
 from hetertrain_core.identity.known_brokers import BrokerAddress, KnownBrokers, brokers_file
 from hetertrain_core.identity.security import Signer, load_or_make_key, utc_now
 from hetertrain_core.identity.signing import signed
@@ -40,7 +40,7 @@ class Car(Run):
         issued = self.authority.issue_node(NODE, "vehicle", key, utc_now(), timedelta(days=30))
         given = {"node": NODE, "authority": self.authority.pem, "certificate": issued.pem}
         url = f"https://127.0.0.1:{reserve_port()}"
-        write_enrolment(self.folder, url, Enrolment(**answer() | given), JOB)
+        write_enrolment(self.folder, url, VerifiedEnrolment(**answer() | given), JOB)
 
     def load(self, **flags):
         file = self.folder / "hetertrain.toml"
@@ -124,4 +124,7 @@ def test_a_depots_vehicle_does_not_fail_for_lack_of_a_route_to_the_api(car):
     def status():
         return examine([car.check("control")])["control"].status
 
-    assert (status(), car.beside_agent(status, depot=DEPOT)) == (Status.FAILED, Status.WARNING)
+    assert (status(), car.beside_agent(status, depot=DEPOT)) == (
+        CheckStatus.FAILED,
+        CheckStatus.WARNING,
+    )

@@ -12,7 +12,7 @@ import msgpack
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from hetertrain_cloud.key_holder.holder import KeyHolder, Limits
+from hetertrain_cloud.key_holder.holder import KeyHolder, PlanLimits
 from hetertrain_core.privacy.evaluation import Evaluation
 from hetertrain_core.privacy.plan import Scope, make_terms
 from hetertrain_core.privacy.records import sha256
@@ -23,7 +23,7 @@ from hetertrain_core.protocol.private import PRIVATE_NEED
 from hetertrain_core.releases.packages import packages
 from hetertrain_core.storage.ledger import MemoryLedger
 from hetertrain_vehicle.queries import answering, measuring
-from hetertrain_vehicle.queries.evaluations import Run
+from hetertrain_vehicle.queries.evaluations import ReadyEvaluation
 from hetertrain_vehicle.queries.queries import Answered, AnsweringProcess
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.machine.kernels import needs_sandbox
@@ -67,7 +67,7 @@ class Cloud:
 
     def __init__(self, directory):
         self.directory, self.files, self.runs = directory, {}, []
-        self.holder = KeyHolder(MemoryLedger(), Limits())
+        self.holder = KeyHolder(MemoryLedger(), PlanLimits())
         self.fleet_key, self.key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
         (directory / "sums.py").write_text(TASK)
         self.model, self.package = self.offer(b"weights"), self.publish(self.fleet_key)
@@ -259,7 +259,7 @@ def test_an_interrupt_ends_the_tasks_process_and_gives_no_answer(cloud):
     program = f"import os, time; open({str(mark)!r}, 'w').write(str(os.getpid())); time.sleep(600)"
     question = unpack_as(Question, cloud.question(seconds=540))
     process = AnsweringProcess(vehicle.settings, ended.put)
-    process.start(Run(question, (sys.executable, "-c", program), 540))
+    process.start(ReadyEvaluation(question, (sys.executable, "-c", program), 540))
     try:
         wait_until(lambda: mark.exists() and mark.read_text(), "the task's start")
     finally:
@@ -342,7 +342,7 @@ def test_a_tasks_files_are_deleted_even_if_the_answering_process_is_killed(
     program = "import os, signal; os.kill(os.getppid(), signal.SIGKILL)"
 
     AnsweringProcess(vehicle.settings, ended.put).start(
-        Run(question, (sys.executable, "-c", program), 540)
+        ReadyEvaluation(question, (sys.executable, "-c", program), 540)
     )
 
     assert ended.get(timeout=WAIT_SECONDS).failure.startswith("exit code -9")

@@ -14,11 +14,11 @@ import pytest
 
 import hetertrain
 from hetertrain_core.base.logging import silent_logger
-from hetertrain_core.protocol.rules.recording import Status
+from hetertrain_core.protocol.rules.recording import RecordingStatus
 from hetertrain_vehicle.recording import recorder as recorder_module
 from hetertrain_vehicle.recording import trip_file
 from hetertrain_vehicle.recording.archive import DAY_SECONDS, Archive, num_expired
-from hetertrain_vehicle.rules.budgets import Ledger, Limits
+from hetertrain_vehicle.rules.budgets import BudgetLedger, BudgetLimits
 from tests.support.nodes.recording import PLAN, WALL, Car, rows, settings_in
 
 
@@ -60,7 +60,10 @@ def test_flushes_allocate_nothing_and_a_finished_file_keeps_no_spare_blocks(tmp_
 def test_recordings_do_not_count_as_state(tmp_path):
     car = Car(tmp_path).drive(20, noise).park()
     assert (
-        Ledger(car.settings.directory, Limits(disk_mib=1), silent_logger()).room_bytes(0) == 1 << 20
+        BudgetLedger(car.settings.directory, BudgetLimits(disk_mib=1), silent_logger()).room_bytes(
+            0
+        )
+        == 1 << 20
     )
 
 
@@ -76,9 +79,9 @@ def test_a_full_disk_loses_nothing_older_and_recording_resumes(tmp_path, monkeyp
             patch.setattr(os, "fdatasync", fail)
         else:
             patch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1 << 20))
-        assert car.drive(20).status() is Status.DISK_FULL
+        assert car.drive(20).status() is RecordingStatus.DISK_FULL
         assert {path: path.read_bytes() for path in tmp_path.rglob("*.gz")} == before
-    assert car.drive(10).status() is Status.COLLECTING
+    assert car.drive(10).status() is RecordingStatus.COLLECTING
     assert rows(car.park().files()[1])[-1][0] == "41.9"
 
 

@@ -9,7 +9,7 @@ import pytest
 
 import hetertrain
 from hetertrain._data.live.table import SignalsHeard
-from hetertrain_core.protocol.rules.recording import Status
+from hetertrain_core.protocol.rules.recording import RecordingStatus
 from hetertrain_vehicle.recording import recorder as recorder_module
 from hetertrain_vehicle.recording import sampler as sampler_module
 from hetertrain_vehicle.trainer.process.trainer_process import node_of
@@ -55,7 +55,7 @@ def test_a_power_cut_loses_at_most_ten_seconds(tmp_path, seconds, tail):
 def test_a_condition_records_the_seconds_before_and_after_it(tmp_path):
     plan = replace(PLAN, rate=1, when=("Rpm > 3000",), before_seconds=3, after_seconds=2)
     car = Car(tmp_path, {"job": plan}).drive(8)
-    assert car.status(plan) is Status.CONDITION_UNMET
+    assert car.status(plan) is RecordingStatus.CONDITION_UNMET
     car.drive(52, lambda t: {"Speed": 1.0, "Rpm": 4000.0 if t // 1 in (20, 23, 40) else 800.0})
     (file,) = car.park().files()
     assert [int(row[0]) for row in rows(file)[1:] if row[1]] == [*range(17, 26), *range(37, 43)]
@@ -81,15 +81,15 @@ def test_a_signal_that_is_no_longer_reported_expires_as_the_job_declares(tmp_pat
     car = Car(tmp_path, {"job": replace(PLAN, hold_seconds=holds)})
     (file,) = car.drive(1).drive(10, lambda _: {"Speed": 1.0}).park().files()
     assert max(float(time) for time, _, rpm in rows(file)[1:] if rpm) == last
-    assert car.status(replace(PLAN, hold_seconds=holds)) is Status.COLLECTING
+    assert car.status(replace(PLAN, hold_seconds=holds)) is RecordingStatus.COLLECTING
 
 
 def test_a_car_with_a_broken_sensor_never_has_enough(tmp_path):
     car = Car(tmp_path).drive(40, lambda _: {"Speed": 1.0}).park()
-    assert car.status() is Status.SIGNALS_MISSING
-    assert car.drive(20).park().status() is Status.COLLECTING
-    assert car.drive(20).park().status() is Status.ENOUGH
-    assert car.status(replace(PLAN, min_trips=3)) is Status.COLLECTING
+    assert car.status() is RecordingStatus.SIGNALS_MISSING
+    assert car.drive(20).park().status() is RecordingStatus.COLLECTING
+    assert car.drive(20).park().status() is RecordingStatus.ENOUGH
+    assert car.status(replace(PLAN, min_trips=3)) is RecordingStatus.COLLECTING
 
 
 def test_truths_texts_and_long_numbers_are_kept(tmp_path):
@@ -122,7 +122,7 @@ def test_the_recorders_thread_reports_any_error_and_goes_on(tmp_path, monkeypatc
     monkeypatch.setattr(recorder_module, "TICK_SECONDS", 0.0)
     monkeypatch.setattr(car.recorder, "tick", tick)
     car.recorder._run()
-    assert seen[:2] == [Status.SIGNALS_MISSING, Status.DISK_FULL]
+    assert seen[:2] == [RecordingStatus.SIGNALS_MISSING, RecordingStatus.DISK_FULL]
 
 
 def test_a_disk_that_hangs_costs_the_newest_rows_and_no_more_memory(tmp_path, monkeypatch):

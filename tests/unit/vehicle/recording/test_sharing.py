@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from hetertrain_core.protocol.rules.recording import Status
+from hetertrain_core.protocol.rules.recording import RecordingStatus
 from hetertrain_vehicle.recording.archive import DAY_SECONDS, Archive
 from tests.support.nodes.recording import PLAN, WALL, Car
 
@@ -23,7 +23,7 @@ def test_a_new_job_has_another_jobs_trips_at_once_and_no_trip_is_stored_twice(tm
     Car(tmp_path).drive(12).park()
     assert not Car(tmp_path, {"job": PLAN, "new": LATER}).files("new"), "not by default"
     car = sharing(tmp_path, {"job": PLAN, "new": LATER})
-    assert car.recorder.status("new", LATER) is Status.ENOUGH
+    assert car.recorder.status("new", LATER) is RecordingStatus.ENOUGH
     car.drive(12).park()
     pairs = list(zip(car.files(), car.files("new"), strict=True))
     assert [(one.name == two.name, one.samefile(two)) for one, two in pairs] == [(True, True)] * 2

@@ -14,7 +14,7 @@ from hetertrain_core.releases.files.file_server import FileServer
 from hetertrain_core.releases.packages.packages import archive, digest_of, publish
 from hetertrain_core.storage.store import FILE, Store
 from hetertrain_vehicle.agent import Agent
-from hetertrain_vehicle.releases.assignment import Choice
+from hetertrain_vehicle.releases.assignment import JobChoice
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.trainer.process.trainer_process import GivenTrainer
 from hetertrain_vehicle.worker.worker import Dismissed
@@ -35,7 +35,7 @@ class Car:
         keys = {"fleet_key": FINGERPRINT, "allow_weak_sandbox": True}
         settings = VehicleSettings(node="car", state_directory=folder / "state", **keys)
         settings.directory.mkdir(parents=True)
-        self.choice = Choice(settings, silent_logger())
+        self.choice = JobChoice(settings, silent_logger())
         for name in ("task", "store"):
             (folder / name).mkdir()
 

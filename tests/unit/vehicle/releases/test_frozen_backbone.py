@@ -21,7 +21,7 @@ from hetertrain_core.releases.files.ways import choose_ways, span_name
 from hetertrain_core.releases.packages.packages import archive, digest_of, publish, sign_release
 from hetertrain_core.releases.release import Manifest
 from hetertrain_vehicle.releases import package_files
-from hetertrain_vehicle.releases.assignment import Choice
+from hetertrain_vehicle.releases.assignment import JobChoice
 from tests.support.nodes.car import Car
 from tests.support.nodes.publishers import ANNA, LIST
 from tests.support.nodes.releases import whole_number
@@ -70,7 +70,7 @@ class Vehicle(Car):
         super().__init__(directory)
         self.cloud = cloud
         self.settings = self.settings.model_copy(update={"allow_weak_sandbox": True} | settings)
-        self.choice = Choice(self.settings, silent_logger())
+        self.choice = JobChoice(self.settings, silent_logger())
         self.store.mkdir(parents=True)
         self.start()
 

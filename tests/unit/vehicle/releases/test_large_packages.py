@@ -14,7 +14,7 @@ from hetertrain_core.releases.files.file_server import FileServer
 from hetertrain_core.releases.packages.package_outline import Libraries, read_outline
 from hetertrain_core.releases.packages.packages import files_of, write_package
 from hetertrain_core.storage.files import sha256_of
-from hetertrain_vehicle.releases.assignment import INSTALLING_SECONDS, Choice
+from hetertrain_vehicle.releases.assignment import INSTALLING_SECONDS, JobChoice
 from hetertrain_vehicle.releases.package_gate import FIRST_BYTES
 from tests.support.nodes.assignments import choice, order
 from tests.support.nodes.publishers import ANNA, FINGERPRINT, LIST
@@ -48,7 +48,7 @@ class Trip(Run):
         settings.directory.mkdir(exist_ok=True)
         needs = ("package_format >= 2",)  # As in a stored job.
         job = WantedJob(job=JOB, task="task:A", package=self._package.name, needs=needs)
-        made = Choice(settings, silent_logger())
+        made = JobChoice(settings, silent_logger())
         made.take(Assignment(node=NODE, number=self._number, jobs=(job,)))
         return made
 
@@ -97,7 +97,7 @@ def test_a_version_is_checked_before_the_download_and_at_each_start(tmp_path, mo
     for version, is_fetched in ((1, False), (2, True), (1, False)):
         file.write_text(f"Name: kit\nVersion: {version}\n")
         trip = Trip(package).live(10)
-        doctor = Choice.of_agent(trip.choice.owner_settings)
+        doctor = JobChoice.of_agent(trip.choice.owner_settings)
         assert trip.choice.refused == doctor.refused == ({} if is_fetched else refused)
         assert (trip.num_bytes > 2 * FIRST_BYTES) == is_fetched
 

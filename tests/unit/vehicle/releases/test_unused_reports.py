@@ -6,11 +6,11 @@ import pytest
 import structlog
 from structlog.testing import LogCapture
 
-from hetertrain._cli.doctor.run import Status
+from hetertrain._cli.doctor.run import CheckStatus
 from hetertrain._inference.released import REPORTS_BYTES_MAX, find_release
 from hetertrain_vehicle.releases.release_state import read_progress
 from hetertrain_vehicle.releases.report_check import check_reports
-from hetertrain_vehicle.releases.unused_reports import Cause
+from hetertrain_vehicle.releases.unused_reports import UnusedCause
 from tests.support.nodes.car import Car
 from tests.support.nodes.releases import make_release
 from tests.support.paths import ROOT
@@ -78,14 +78,14 @@ def test_a_line_that_does_not_count_is_counted_logged_and_shown(car, report, cau
     found = check_reports(car.folder.parent)
     assert f"slope: 2 {cause}" in found.found
     assert detail in found.found
-    assert (found.status is Status.OK) == (cause in ("outdated", "no_reference"))
+    assert (found.status is CheckStatus.OK) == (cause in ("outdated", "no_reference"))
 
 
 def test_the_lines_of_a_correct_application_all_count(car):
     own = [{"release": "NEW", "metrics": each} for each in ({}, {"error": None}, GOOD, {"ms": 3})]
     write(car, *own, "", pair(), pair(active={"error": None}), {"release": "OLD", "metrics": GOOD})
     assert (counts(car), car.logged()) == ({}, [])
-    assert check_reports(car.folder.parent).status is Status.OK
+    assert check_reports(car.folder.parent).status is CheckStatus.OK
 
 
 def test_a_metric_beyond_those_that_a_release_keeps_is_named(car):
@@ -122,9 +122,9 @@ def test_a_cause_is_logged_rarely_counted_over_a_restart_and_no_warning_once_it_
     car.drive(1, 1.0)
     car.look(4000)
     found = check_reports(car.folder.parent)
-    assert (found.status, "13 malformed" in found.found) == (Status.OK, True)
+    assert (found.status, "13 malformed" in found.found) == (CheckStatus.OK, True)
 
 
 def test_the_manual_explains_each_cause():
     page = (ROOT / "docs/reference/application.md").read_text()
-    assert [cause for cause in Cause if f"| `{cause}` |" not in page] == []
+    assert [cause for cause in UnusedCause if f"| `{cause}` |" not in page] == []

@@ -9,7 +9,7 @@ from hetertrain._data.live.table import SignalTable
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_vehicle.rules.allowance import Transfers
-from hetertrain_vehicle.rules.budgets import Ledger, Limits
+from hetertrain_vehicle.rules.budgets import BudgetLedger, BudgetLimits
 from hetertrain_vehicle.rules.permission import Permission, Permissions
 from hetertrain_vehicle.settings import VehicleSettings
 
@@ -25,7 +25,9 @@ class Car:
     """One life of an agent. In June, 100 MB give training 3 MB a day."""
 
     def __init__(self, directory: Path, **megabytes: float) -> None:
-        self.ledger = Ledger(directory, Limits(megabytes or {"cellular": 100}), silent_logger())
+        self.ledger = BudgetLedger(
+            directory, BudgetLimits(megabytes or {"cellular": 100}), silent_logger()
+        )
         self.permissions = Permissions((), (), SignalTable(None), self.ledger)
 
     def use(self, mb: float, wall: datetime, link: str = "cellular", **moving: int) -> Permission:
@@ -111,7 +113,7 @@ def test_a_clock_that_was_never_set_keeps_only_the_reserve(tmp_path: Path) -> No
 
 def test_the_reserve_can_be_set_where_there_is_a_budget(tmp_path: Path) -> None:
     settings = VehicleSettings(node="car", reserve_share=0.5, megabytes_per_month={"any": 2})
-    ledger = Ledger(tmp_path, settings.limits, silent_logger())
+    ledger = BudgetLedger(tmp_path, settings.limits, silent_logger())
     ledger.count_bytes("wifi", MB, june(30))
     assert "reserved" in ledger.allowance_refusal("wifi", june(30), Transfers())
     with pytest.raises(SettingsError, match="needs megabytes_per_month"):

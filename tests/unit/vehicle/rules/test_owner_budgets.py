@@ -13,7 +13,7 @@ import pytest
 from hetertrain_core.base import config
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.storage.ledger import MemoryLedger
-from hetertrain_vehicle.rules.budgets import Ledger
+from hetertrain_vehicle.rules.budgets import BudgetLedger
 from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
 from hetertrain_vehicle.settings import BUDGET_SETTINGS, VehicleSettings
 from tests.support.privacy.key_holder import SCOPE, holder, terms
@@ -133,7 +133,7 @@ def test_what_depends_on_the_data_never_pauses_a_pinned_vehicle(tmp_path, owner,
     settings = VehicleSettings(node="a", state_directory=tmp_path, disk_mib=1, **owner)
     (settings.directory / file).parent.mkdir(parents=True)
     (settings.directory / file).write_bytes(bytes(2 << 20))
-    ledger = Ledger(settings.directory, settings.limits, silent_logger())
+    ledger = BudgetLedger(settings.directory, settings.limits, silent_logger())
     assert bool(ledger.train_refusal(0.0, datetime(2027, 3, 1))) == (not owner)
 
 

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from hetertrain import Node, Task
-from hetertrain_cloud.decisions.batch_norm_watch import Watch
+from hetertrain_cloud.decisions.batch_norm_watch import BatchNormWatch
 from hetertrain_core.learning.batch_norm.layers import FIXED, layers_of
 from hetertrain_core.learning.batch_norm.reports import WHILE_FIXED, decode_report
 from hetertrain_core.learning.recipe import RECIPE
@@ -196,7 +196,10 @@ def test_three_unlike_cars_are_found_to_differ_although_each_has_adapted_its_run
     cars = [start(train_batches=lambda *_, own=own: own) for own in batches]
     for car in cars:
         train(car, 60, reports=False)
-    version, watch = Checkpoint(1, *start().vector()), Watch(layers_of(cars[0].layout.places))
+    version, watch = (
+        Checkpoint(1, *start().vector()),
+        BatchNormWatch(layers_of(cars[0].layout.places)),
+    )
     watch.begin("auto", version)
 
     for index, car in list(enumerate(cars)) * 4:

@@ -320,7 +320,7 @@ def test_a_loader_with_a_fixed_seed_reaches_all_its_rows(tmp_path):
 def test_a_loader_reads_no_row_that_it_skips():
     rows = Rows(10**6)
     trainer = Trainer(task_with(Reading, train_batches=lambda *_: DataLoader(rows)), NODE)
-    trainer.position = batches.Position(900_000)
+    trainer.position = batches.ReadPosition(900_000)
     trainer.step()
     assert rows.read == [900_000]
 
@@ -336,7 +336,7 @@ def test_a_generator_with_a_new_order_skips_nothing(tmp_path):
 
 def test_skipping_ends_at_its_deadline_and_the_next_start_begins_anew(monkeypatch, tmp_path):
     trainer = Trainer(task_with(Reading, train_batches=lambda *_: itertools.count()), NODE)
-    trainer.position = batches.Position(10**15)
+    trainer.position = batches.ReadPosition(10**15)
     monkeypatch.setattr(batches, "SKIP_SECONDS", -1)
     assert [trainer.step(), trainer.step()] == [1, 2]
     assert restarted(trainer, tmp_path).step() == 0
@@ -348,7 +348,7 @@ def test_a_trip_writes_its_position_about_once_a_minute(monkeypatch, tmp_path):
     for second in range(2400):
         with monkeypatch.context() as patch:
             patch.setattr(trainer_state.time, "monotonic", lambda now=second: now)
-            state.save_position(batches.Position(second + 1), "files")
+            state.save_position(batches.ReadPosition(second + 1), "files")
     assert writes[:4] == [0, 1, 3, 7]
     assert len(writes) == 45
 
@@ -356,7 +356,7 @@ def test_a_trip_writes_its_position_about_once_a_minute(monkeypatch, tmp_path):
 @pytest.mark.parametrize("content", [b"", b"\0\0", b"[1]", b'[Infinity, [], ""]', b'[-5, [], ""]'])
 def test_a_damaged_position_is_the_beginning(content, tmp_path):
     (tmp_path / trainer_state.POSITION).write_bytes(content)
-    assert TrainerState(tmp_path).load_position("") == batches.Position()
+    assert TrainerState(tmp_path).load_position("") == batches.ReadPosition()
 
 
 class Mastered(torch.optim.Optimizer):

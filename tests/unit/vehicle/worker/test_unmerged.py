@@ -11,7 +11,7 @@ from hetertrain_core.learning.policy import SYNC_PRESETS, SyncPolicy
 from hetertrain_core.learning.recipe import RECIPE, Recipe
 from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.protocol.events import Tick
-from hetertrain_core.protocol.messages import NO_UPDATE, Outcome, Receipt, Sync, Verdict
+from hetertrain_core.protocol.messages import NO_UPDATE, Receipt, Sync, UpdateOutcome, Verdict
 from hetertrain_core.protocol.model import Checkpoint, Model
 from hetertrain_vehicle.worker.unmerged import UPDATES_MAX
 from hetertrain_vehicle.worker.worker import Ready, Worker
@@ -46,7 +46,7 @@ class Node:
         vector = self.worker.local.vector[:] + np.float32(change)
         return self.worker.handle(report(self.worker, vector, steps, seconds=0.01), self.now)
 
-    def verdict(self, outcome: Outcome = Outcome.MERGED) -> None:
+    def verdict(self, outcome: UpdateOutcome = UpdateOutcome.MERGED) -> None:
         seq = self.worker.next_seq - 1
         verdict = Verdict(node="n0", seq=seq, outcome=outcome, has_receipt=True)
         self.worker.handle(verdict, self.now)
@@ -147,9 +147,11 @@ def test_an_outage_takes_bounded_memory_and_work_still_leaves(size: int, most: i
     assert node.train(RECIPE.sending.patience_seconds, 1.0).publish is None
 
 
-@pytest.mark.parametrize(("outcome", "kept"), [(Outcome.REJECTED, 4.5), (Outcome.QUARANTINED, 0)])
+@pytest.mark.parametrize(
+    ("outcome", "kept"), [(UpdateOutcome.REJECTED, 4.5), (UpdateOutcome.QUARANTINED, 0)]
+)
 def test_a_refused_update_is_not_kept_beside_what_returns_of_it(
-    outcome: Outcome, kept: float
+    outcome: UpdateOutcome, kept: float
 ) -> None:
     node = sent()
     node.version(1, 100.0)

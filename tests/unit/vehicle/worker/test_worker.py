@@ -14,11 +14,19 @@ from hetertrain_core.learning.policy import HOLD_SECONDS, SYNC_PRESETS, SyncPoli
 from hetertrain_core.learning.recipe import RECIPE, Recipe
 from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.protocol.events import Tick
-from hetertrain_core.protocol.messages import Outcome, Pull, Reason, Receipt, Sync, Trained, Verdict
+from hetertrain_core.protocol.messages import (
+    Pull,
+    Reason,
+    Receipt,
+    Sync,
+    Trained,
+    UpdateOutcome,
+    Verdict,
+)
 from hetertrain_core.protocol.model import Checkpoint, Model
-from hetertrain_vehicle.worker.states import State
+from hetertrain_vehicle.worker.states import WorkerState
 from hetertrain_vehicle.worker.turn import Invited
-from hetertrain_vehicle.worker.unsent_work import Progress
+from hetertrain_vehicle.worker.unsent_work import UnsentProgress
 from hetertrain_vehicle.worker.worker import NotStored, TrainerReplaced, Worker
 from tests.support.builders import LAYOUT, make_config, make_update, report
 
@@ -47,7 +55,7 @@ def trained(worker: Worker, value: float, steps: int = 5) -> Trained:
     return report(worker, vector_of(value), steps)
 
 
-def settled(worker: Worker, outcome: Outcome = Outcome.MERGED) -> Verdict:
+def settled(worker: Worker, outcome: UpdateOutcome = UpdateOutcome.MERGED) -> Verdict:
     return Verdict(node="n0", seq=worker.next_seq - 1, outcome=outcome)
 
 
@@ -77,7 +85,7 @@ def test_the_first_update_spans_a_period_as_all_others_do() -> None:
 
 def test_progress_of_an_earlier_life_goes_up_at_once() -> None:
     worker = make_worker()
-    worker.restore(Progress(np.ones(SIZE, np.float32), NONE, 40, 100))
+    worker.restore(UnsentProgress(np.ones(SIZE, np.float32), NONE, 40, 100))
     worker.handle(model(0), 1000.0)
     early = worker.handle(TrainerReplaced(), 1000.05)
     assert early.publish is None, "the trainer has not said yet what it trains"
@@ -131,7 +139,7 @@ def test_neither_progress_nor_optimiser_state_nor_a_refused_update_outlives_a_ro
     assert worker.handle(trained(worker, 1.0), 12.0).publish is not None
     worker.handle(replace(model(1, 5.0), config=make_config(run_id="b")), 12.1)
     assert worker.handle(trained(worker, 2.0), 12.2).train.is_fresh
-    worker.handle(replace(settled(worker, Outcome.REJECTED), reason=Reason.RUN_ID), 12.3)
+    worker.handle(replace(settled(worker, UpdateOutcome.REJECTED), reason=Reason.RUN_ID), 12.3)
     assert worker.unsent() is None
     assert (worker.local.vector[:] == 5).all()
 
@@ -149,13 +157,13 @@ def test_a_synchronous_node_holds_after_its_update_until_the_next_version() -> N
     ready = worker.handle(trained(worker, 1.0, steps=20), 11.0)
     assert ready.publish is not None
     assert ready.train is None
-    assert worker.state is State.HOLDING
+    assert worker.state is WorkerState.HOLDING
     worker.handle(settled(worker), 11.5)
     assert worker.handle(model(1, policy=worker.policy), 12.0).train is not None
 
 
-@pytest.mark.parametrize("outcome", [Outcome.REJECTED, Outcome.QUARANTINED])
-def test_a_synchronous_node_whose_update_was_refused_makes_another(outcome: Outcome) -> None:
+@pytest.mark.parametrize("outcome", [UpdateOutcome.REJECTED, UpdateOutcome.QUARANTINED])
+def test_a_synchronous_node_whose_update_was_refused_makes_another(outcome: UpdateOutcome) -> None:
     """Else the version that waits for it would wait until its deadline."""
     worker = make_worker(SYNC_PRESETS["fedavg"])
     worker.handle(model(0, policy=worker.policy), 10.0)
@@ -217,7 +225,7 @@ def test_a_rejected_update_returns_damped_once_however_long_the_next_model_takes
     worker = make_worker(replace(SAP, is_dense=True))
     worker.handle(model(0, policy=worker.policy), 10.0)
     worker.handle(trained(worker, 1.0), 12.0)
-    worker.handle(settled(worker, Outcome.REJECTED), 12.1)
+    worker.handle(settled(worker, UpdateOutcome.REJECTED), 12.1)
     assert all(worker.handle(trained(worker, 3.0), 13.0 + i).publish is None for i in range(600))
     worker.handle(model(99, policy=worker.policy), 700.0)
     worker.handle(trained(worker, 3.0), 701.0)
@@ -276,7 +284,7 @@ def test_an_update_that_is_refused_before_the_first_model_returns_too() -> None:
     payload = codec.encode(vector_of(1.0), None).payload
     worker = make_worker()
     worker.in_flight = replace(make_update("n0", 0), payload=payload)
-    worker.handle(settled(worker, Outcome.REJECTED), 1.0)
+    worker.handle(settled(worker, UpdateOutcome.REJECTED), 1.0)
     worker.handle(model(3), 2.0)
     again = worker.handle(report(worker, worker.local.vector[:], 1), 4.0).publish
     expected = RECIPE.sending.late_damping * vector_of(1.0)
@@ -353,9 +361,9 @@ def test_a_sync_never_holds_a_node_whose_update_is_not_taken_past_its_deadline()
     assert worker.handle(trained(worker, 1.0), 12.0).publish is not None
     assert worker.handle(Sync(sync=1, deadline_seconds=2.0), 12.1).interrupt
     held = worker.handle(trained(worker, 1.5), 12.2)
-    assert (held.train, held.publish, worker.state) == (None, None, State.FLUSHING)
+    assert (held.train, held.publish, worker.state) == (None, None, WorkerState.FLUSHING)
     assert worker.handle(Tick(), 14.2).train is not None
-    assert worker.state is State.TRAINING
+    assert worker.state is WorkerState.TRAINING
 
 
 def test_a_gateways_own_version_keeps_the_number_and_the_unsent_progress() -> None:
@@ -425,7 +433,7 @@ def test_offline_work_counts_by_its_staleness_and_keeps_its_steps(is_verdict_fir
     worker.handle(Invited(16), 0.0)
     worker.handle(model(0, policy=worker.policy), 0.0)
     assert worker.handle(trained(worker, 1.0, steps=16), 1.0).train is None
-    late = replace(settled(worker, Outcome.REJECTED), reason=Reason.LAG)
+    late = replace(settled(worker, UpdateOutcome.REJECTED), reason=Reason.LAG)
     models = [model(version, policy=worker.policy) for version in (80, 255)]
     for event in (late, *models) if is_verdict_first else (*models, late):
         assert worker.handle(event, 2.0).publish is None
@@ -482,7 +490,7 @@ def test_a_resting_worker_wakes_to_repeat_a_rejected_update():
     worker.handle(model(0), 0.0)
     update = worker.handle(trained(worker, 1.0), 1.0).publish
     verdict = Verdict(
-        node=update.node, seq=update.seq, outcome=Outcome.REJECTED, reason=Reason.FULL
+        node=update.node, seq=update.seq, outcome=UpdateOutcome.REJECTED, reason=Reason.FULL
     )
 
     ready = worker.handle(verdict, 2.0)
@@ -501,10 +509,12 @@ def test_a_sync_holds_it_for_an_hour_at_most_whatever_its_deadline() -> None:
 
 def test_updates_name_the_version_of_saved_work_until_that_is_accepted():
     worker = make_worker()
-    worker.restore(Progress(vector_of(1.0), NONE, 5, 100, 3))
+    worker.restore(UnsentProgress(vector_of(1.0), NONE, 5, 100, 3))
     worker.handle(model(5), 0.0)
     versions = []
-    for number, outcome in enumerate([Outcome.REJECTED, Outcome.MERGED, Outcome.MERGED], 1):
+    for number, outcome in enumerate(
+        [UpdateOutcome.REJECTED, UpdateOutcome.MERGED, UpdateOutcome.MERGED], 1
+    ):
         for now in (1000.0 * number, 1000.0 * number + 500):
             worker.handle(trained(worker, 1.0), now)
         versions.append(worker.in_flight.saved_on)

@@ -13,11 +13,11 @@ import pytest
 from hetertrain_core.learning.policy import HOLD_SECONDS, SYNC_PRESETS, SyncPolicy
 from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.protocol.events import Tick
-from hetertrain_core.protocol.messages import Outcome, Pull, Reason, Sync, Verdict
+from hetertrain_core.protocol.messages import Pull, Reason, Sync, UpdateOutcome, Verdict
 from hetertrain_core.protocol.model import Checkpoint, Model
 from hetertrain_vehicle.worker import worker as worker_module
-from hetertrain_vehicle.worker.states import TRANSITIONS, Cause, Duty, State, after
-from hetertrain_vehicle.worker.trainer_slot import Activity, Presence, TrainerSlot
+from hetertrain_vehicle.worker.states import TRANSITIONS, Duty, TransitionCause, WorkerState, after
+from hetertrain_vehicle.worker.trainer_slot import Activity, TrainerPresence, TrainerSlot
 from hetertrain_vehicle.worker.turn import Invited
 from hetertrain_vehicle.worker.worker import Dismissed, Event, TrainerReplaced, Worker
 from tests.support.builders import LAYOUT, make_config, report
@@ -43,9 +43,9 @@ def possible_events(worker: Worker, number: int) -> Iterator[Event]:
     if worker.slot.has_open_order:
         yield from [report(worker, np.ones(4, np.float32), 5)] * 4
     if (update := worker.in_flight) is not None:
-        yield Verdict(node="n0", seq=update.seq, outcome=Outcome.MERGED)
+        yield Verdict(node="n0", seq=update.seq, outcome=UpdateOutcome.MERGED)
         for reason in (Reason.LAG, Reason.TOO_LARGE):
-            yield Verdict(node="n0", seq=update.seq, outcome=Outcome.REJECTED, reason=reason)
+            yield Verdict(node="n0", seq=update.seq, outcome=UpdateOutcome.REJECTED, reason=reason)
 
 
 def refuse_as_stale_twice(worker: Worker) -> None:
@@ -56,7 +56,9 @@ def refuse_as_stale_twice(worker: Worker) -> None:
         worker.handle(event, 10.0)
     worker.handle(report(worker, np.ones(4, np.float32), 5), 10.0)
     for seq in (1, 2):
-        worker.handle(Verdict(node="n0", seq=seq, outcome=Outcome.REJECTED, reason=Reason.LAG), 10)
+        worker.handle(
+            Verdict(node="n0", seq=seq, outcome=UpdateOutcome.REJECTED, reason=Reason.LAG), 10
+        )
 
 
 def test_events_reach_every_listed_transition_and_no_other(monkeypatch) -> None:
@@ -72,7 +74,7 @@ def test_events_reach_every_listed_transition_and_no_other(monkeypatch) -> None:
 
 
 def test_an_unlisted_transition_is_refused() -> None:
-    for state, cause in set(product((*State, *Duty), Cause)) - LISTED:
+    for state, cause in set(product((*WorkerState, *Duty), TransitionCause)) - LISTED:
         with pytest.raises(AssertionError, match=f"{cause.name} is illegal in {state.name}"):
             after(state, cause)
 
@@ -80,8 +82,8 @@ def test_an_unlisted_transition_is_refused() -> None:
 @pytest.mark.parametrize(
     "slot",
     [
-        TrainerSlot(Presence.LOADING),
-        TrainerSlot(Presence.FAILED),
+        TrainerSlot(TrainerPresence.LOADING),
+        TrainerSlot(TrainerPresence.FAILED),
         TrainerSlot(activity=Activity.EVALUATING),
     ],
 )

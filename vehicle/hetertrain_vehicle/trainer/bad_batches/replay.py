@@ -68,7 +68,7 @@ def copy_if_possible(batch: Batch) -> Batch:
     return batch if same is None else same
 
 
-class Replay:
+class BatchReplay:
     """The batches of the present attempt at a step, and those that the next attempt begins with."""
 
     def __init__(self) -> None:

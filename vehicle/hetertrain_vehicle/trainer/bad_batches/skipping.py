@@ -36,9 +36,9 @@ from hetertrain_vehicle.trainer.bad_batches.guard import BAD_GRADIENT, StepGuard
 from hetertrain_vehicle.trainer.bad_batches.libraries import LibraryState
 from hetertrain_vehicle.trainer.bad_batches.replay import (
     KEPT_BYTES_MAX,
+    BatchReplay,
     Drawn,
     Pattern,
-    Replay,
     copy_if_possible,
 )
 from hetertrain_vehicle.trainer.bad_batches.task_attributes import TaskAttributes
@@ -77,7 +77,7 @@ class Skipping:
         self._batches: Iterator[Batch] | None = None
         self._guard: StepGuard | None = None
         """The guard of the present attempt; None outside ``step``."""
-        self._replay, self._before_success = Replay(), TaskAttributes(task)
+        self._replay, self._before_success = BatchReplay(), TaskAttributes(task)
         self._given: Iterator[Batch] | None = None
         self._copies: list[Batch] | None = None
         self._probe_seconds = 0.0

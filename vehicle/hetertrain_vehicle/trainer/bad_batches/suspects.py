@@ -25,7 +25,7 @@ LEFT_OUT_SHARE_MAX = 0.01
 SUSPECTS_MAX = 100_000
 
 
-class Suspects:
+class SuspectExamples:
     """The batch sampler of ``loader``, which is a copy of the task's."""
 
     def __init__(self, loader: DataLoader[Batch], sampler: BatchSampler) -> None:

@@ -22,7 +22,7 @@ from hetertrain_core.learning.batch_norm.reports import (
     CHANNELS_MAX,
     NO_NEWS,
     RATIO_MAX,
-    Batches,
+    LayerInputs,
     Values,
     encode_report,
     mean_ratio,
@@ -56,7 +56,7 @@ class BatchNorms:
         self.rules = RECIPE.batch_norm
         self.are_fixed = False
         self._steps = self._due_at = 0
-        self._measured: list[dict[str, Batches]] | None = None
+        self._measured: list[dict[str, LayerInputs]] | None = None
         """The steps of an open measurement, by layer."""
         self.report = b""
         """The ``Update.batch_norm`` for the steps since ``follow``."""
@@ -95,23 +95,26 @@ class BatchNorms:
             self._due_at = self._steps + int(pause) - 2
         return loss
 
-    def _summarise(self, first: dict[str, Batches], second: dict[str, Batches]) -> bytes:
+    def _summarise(self, first: dict[str, LayerInputs], second: dict[str, LayerInputs]) -> bytes:
         report, room = {}, CHANNELS_MAX
         for name, one in (second | first).items():
             other = second.get(name, one)  # Steps may alternate between branches.
             mean, variance = (one.mean + other.mean) / 2, (one.variance + other.variance) / 2
             if mean.size <= room:
                 noise = RATIO_MAX if other is one else mean_ratio((one.mean - mean) ** 2, variance)
-                report[name], room = Batches(mean, variance, noise, one.is_raw), room - mean.size
+                report[name], room = (
+                    LayerInputs(mean, variance, noise, one.is_raw),
+                    room - mean.size,
+                )
         if not self.are_fixed:
             return encode_report(report, self._layers)
         # Only the cloud can tell whether the variance between nodes explains a misfit.
         doubted = {name: each for name, each in report.items() if not self._fits(name, each)}
         return encode_report(doubted or dict.fromkeys(report), self._layers, is_fixed=True)
 
-    def _fits(self, name: str, found: Batches) -> bool:
+    def _fits(self, name: str, found: LayerInputs) -> bool:
         layer = self.modules[name]
-        fixed = Batches(_values(layer.running_mean), _values(layer.running_var))
+        fixed = LayerInputs(_values(layer.running_mean), _values(layer.running_var))
         return misfitting_channel(found, fixed) is None
 
 
@@ -125,7 +128,7 @@ class _Inputs:
             for name, each in modules.items()
             if each.running_mean is not None and _is_marked(each) == are_fixed
         }
-        self._calls: dict[str, list[Batches]] = {}
+        self._calls: dict[str, list[LayerInputs]] = {}
         self.unseen = set(self._names.values())
         """The layers that have not been called."""
 
@@ -145,17 +148,19 @@ class _Inputs:
         if is_wanted:
             wide = inputs.detach().to(torch.promote_types(inputs.dtype, torch.float32))
             variance, mean = torch.var_mean(wide, [0, *range(2, wide.ndim)])
-            found = Batches(_values(mean), _values(variance), is_raw=is_raw)
+            found = LayerInputs(_values(mean), _values(variance), is_raw=is_raw)
             self._calls.setdefault(name, []).append(found)
 
-    def batches(self) -> dict[str, Batches]:
+    def batches(self) -> dict[str, LayerInputs]:
         """Return each layer's mean over its calls, or nothing after a batch that is not finite."""
         found = {}
         for name, calls in self._calls.items():
             values = np.mean([(each.mean, each.variance) for each in calls], axis=0)
             if not (np.abs(values) <= np.finfo(np.float32).max).all():
                 return {}
-            found[name] = Batches(values[0], values[1], is_raw=all(each.is_raw for each in calls))
+            found[name] = LayerInputs(
+                values[0], values[1], is_raw=all(each.is_raw for each in calls)
+            )
         return found
 
 

@@ -28,15 +28,15 @@ _PROBABILITY_MAX = 1.01
 
 
 @dataclass(slots=True)
-class Counts:
+class LabelCounts:
     """Labels that have reached one head."""
 
     weights: list[float]
     """For each class, the weight that the loss has given to its labels."""
     labels: int = 0
 
-    def __add__(self, other: Counts) -> Counts:
-        return Counts(
+    def __add__(self, other: LabelCounts) -> LabelCounts:
+        return LabelCounts(
             list(map(add, self.weights, other.weights, strict=False)), self.labels + other.labels
         )
 
@@ -80,7 +80,7 @@ class CrossEntropy:
         is_square = rows == classes > 2 and self._target.ndim == 1
         return is_square and len(set(self._target.tolist())) == rows
 
-    def count(self) -> Counts | None:
+    def count(self) -> LabelCounts | None:
         """Count the call's labels; None: its batch is bad.
 
         Class weights count, because a node that balances its own classes needs no offset.
@@ -90,7 +90,7 @@ class CrossEntropy:
         is_bad = counts is None or (counts.labels and not isfinite(value.item()))
         return None if is_bad else counts
 
-    def recount_in_backward(self, counts: Counts) -> None:
+    def recount_in_backward(self, counts: LabelCounts) -> None:
         """Correct ``counts`` by the gradient of an unreduced loss, which a task may weigh or mask.
 
         Only its proportions count, because a ``GradScaler`` may have given it any scale.
@@ -98,7 +98,7 @@ class CrossEntropy:
         self.loss.register_hook(partial(self._recount, counts))  # type: ignore[no-untyped-call]  # torch leaves it untyped
         del self.loss  # Else the loss would keep itself alive through its hook.
 
-    def _recount(self, counts: Counts, gradient: Tensor | None) -> None:
+    def _recount(self, counts: LabelCounts, gradient: Tensor | None) -> None:
         try:
             factors = np.zeros(0) if gradient is None else np.abs(_values(gradient))
         except RuntimeError:  # A batch of gradients, as for a Jacobian, has no plain values.
@@ -107,7 +107,7 @@ class CrossEntropy:
             found = self._weigh(factors / factors[factors > 0].mean()) or counts
             counts.weights, counts.labels = found.weights, found.labels
 
-    def _weigh(self, factors: Shares | None = None) -> Counts | None:
+    def _weigh(self, factors: Shares | None = None) -> LabelCounts | None:
         """Sum the targets, each times its row's factor; None: they or the weights are unusable."""
         if self._target.ndim == 1:
             found, labels = [0.0] * self.logits.shape[1], 0
@@ -126,7 +126,7 @@ class CrossEntropy:
             found = [n and n * each for n, each in zip(found, self._weight.tolist(), strict=True)]
             if not all(0 <= each < inf for each in found):
                 return None
-        return Counts(found, labels)
+        return LabelCounts(found, labels)
 
     def offset_gradient(self, values: list[float]) -> None:
         """Let each backward pass through this call give the gradient of the offset logits.

@@ -25,7 +25,7 @@ from hetertrain_core.learning.batch_norm.evidence import NODES_MIN
 from hetertrain_core.learning.classes.shares import decode_shares, encode_shares
 from hetertrain_core.learning.layout import ParameterLayout, Role
 from hetertrain_core.protocol.messages import HEAD_CHARACTERS_MAX, HEADS_MAX, TrainCommand
-from hetertrain_vehicle.trainer.classes.cross_entropy import Counts, CrossEntropy
+from hetertrain_vehicle.trainer.classes.cross_entropy import CrossEntropy, LabelCounts
 from hetertrain_vehicle.trainer.classes.heads import (
     head_parameters,
     last_parameters,
@@ -50,13 +50,13 @@ SEARCH_STEPS = 2
 class _Use:
     """What one step does with a head."""
 
-    counts: list[Counts] = field(default_factory=list)
+    counts: list[LabelCounts] = field(default_factory=list)
     """Of each call. They count only once the step has succeeded."""
     offset: list[float] | None = None
     """All calls get the first one's, as mixup and an optimiser's closure need."""
 
 
-def logit_offset(own: Counts, fleet: list[float]) -> list[float]:
+def logit_offset(own: LabelCounts, fleet: list[float]) -> list[float]:
     """Return what is added to each class's logit, given the ``fleet``'s shares.
 
     These count as one more label for each class. A class without a share gets no offset.
@@ -76,7 +76,7 @@ class ClassOffset:
         shared -= layout.frozen
         named = ((name.replace(COMPILED, ""), each) for name, each in model.named_parameters())
         self._names = {id(each): name for name, each in named if name in shared}
-        self._counts: dict[str, Counts] = {}
+        self._counts: dict[str, LabelCounts] = {}
         self._uses: dict[str, _Use] = {}
         self._fleet: dict[str, list[float]] = {}
         self._others: set[str] = set()
@@ -181,7 +181,7 @@ class ClassOffset:
         if is_doubted:
             self._doubted.add(head)
         if head not in self._counts:
-            self._counts[head] = Counts([0.0] * len(counts.weights))
+            self._counts[head] = LabelCounts([0.0] * len(counts.weights))
         if not counts.labels:
             return
         use = self._uses.setdefault(head, _Use())
@@ -193,7 +193,7 @@ class ClassOffset:
         if call.loss.ndim:
             call.recount_in_backward(counts)
 
-    def _offset(self, head: str, own: Counts) -> list[float] | None:
+    def _offset(self, head: str, own: LabelCounts) -> list[float] | None:
         """Return what is added to a head's logits; None: the fleet has no shares for it."""
         classes = len(own.weights)
         fleet = [1 / classes] * classes if self._assumes_equal else self._fleet.get(head)

@@ -26,7 +26,7 @@ from hetertrain._task import Batch, Node
 from hetertrain._task.device import seed_rng
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.base.logging import get_logger
-from hetertrain_vehicle.trainer.bad_batches.suspects import Suspects
+from hetertrain_vehicle.trainer.bad_batches.suspects import SuspectExamples
 
 SKIP_SECONDS = 3.0
 """Reading up to a position takes no longer; then the next start begins with the first batch."""
@@ -39,7 +39,7 @@ _RANDOM_SAMPLERS = (
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class ReadPosition:
     """How far a node has read its data."""
 
     batches: int = 0
@@ -47,7 +47,7 @@ class Position:
     marks: tuple[int, ...] = ()
     """Checksums of the parts of the first batch; empty: the order is taken to be the same."""
 
-    def in_other_data(self) -> Position:
+    def in_other_data(self) -> ReadPosition:
         """Return the position for data that has changed, whose first batch proves nothing."""
         return replace(self, marks=())
 
@@ -76,9 +76,9 @@ class Batches:
         """
         self.indices: Sequence[int] = ()
         """The examples of the latest batch; known only in the passes after a ``blame``."""
-        self._suspects: Suspects | None = None
+        self._suspects: SuspectExamples | None = None
         self._reopen, self._deaths, self._is_dead = reopen, 0, False
-        self.position = Position()
+        self.position = ReadPosition()
         """May be set until the first batch is drawn. Data that shuffles leaves it alone."""
         self._data, offset = data, 0
         if node.start:
@@ -128,14 +128,16 @@ class Batches:
         elif (loader := _with_indices(self._data)) and getattr(loader, "in_order", True):
             sampler = loader.batch_sampler
             if type(sampler) is torch_data.BatchSampler:
-                self._suspects = Suspects(loader, sampler)
+                self._suspects = SuspectExamples(loader, sampler)
 
     def clear(self, indices: Sequence[int]) -> None:
         """Note that a batch with these ``indices`` was good."""
         if self._suspects is not None:
             self._suspects.clear(indices)
 
-    def _read(self, batches: Iterator[Batch], suspects: Suspects | None = None) -> Iterator[Batch]:
+    def _read(
+        self, batches: Iterator[Batch], suspects: SuspectExamples | None = None
+    ) -> Iterator[Batch]:
         ahead: list[Batch] = []
         while taken := ahead or _take(batches):
             batch, ahead = taken[0], []
@@ -158,11 +160,11 @@ class Batches:
         if skipped:
             yield from self.next_pass()  # The position may have been the end.
 
-    def _skip(self, batches: Iterator[Batch], before: Position) -> tuple[Iterator[Batch], int]:
+    def _skip(self, batches: Iterator[Batch], before: ReadPosition) -> tuple[Iterator[Batch], int]:
         """Read up to a position; return what follows, and how many batches were passed over."""
         first = list(islice(batches, 1))
         marks = tuple(islice(_marks(first), MARKS_MAX))
-        batches, self.position = chain(first, batches), Position(0, marks)
+        batches, self.position = chain(first, batches), ReadPosition(0, marks)
         # One equal part is enough: augmentation changes the inputs, and leaves the targets.
         if before.marks and not set(enumerate(before.marks)) & set(enumerate(marks)):
             return batches, 0
@@ -178,9 +180,9 @@ class Batches:
     def _counted(self, batches: Iterator[Batch], count: int) -> Iterator[Batch]:
         for number, batch in enumerate(batches, count + 1):
             if self._has_position:
-                self.position = Position(number, self.position.marks)
+                self.position = ReadPosition(number, self.position.marks)
             yield batch
-        self.position = Position(0, self.position.marks)
+        self.position = ReadPosition(0, self.position.marks)
 
 
 @dataclass(frozen=True, slots=True)

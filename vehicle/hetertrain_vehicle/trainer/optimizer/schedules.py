@@ -81,7 +81,7 @@ class SchedulerState:
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class TrainingProgress:
     """How far a node has trained in a job."""
 
     steps: int = 0

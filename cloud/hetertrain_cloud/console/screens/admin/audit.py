@@ -23,11 +23,11 @@ from hetertrain_cloud.console.widgets.elements import (
 from hetertrain_cloud.console.widgets.forms import Dialog
 from hetertrain_cloud.console.widgets.list_screen import (
     Action,
-    Column,
     Columns,
-    Filter,
     List,
-    Table,
+    ListColumn,
+    ListFilter,
+    ListTable,
 )
 from hetertrain_cloud.schemas.system import Entry, Verification
 from hetertrain_cloud.text import audit_text
@@ -43,11 +43,11 @@ KINDS = {
     "token": "API tokens",
 }
 FILTERS = (
-    Filter("object", "Exact name", "search"),
-    Filter("actor", "User", "text"),
-    Filter("since", "From", "datetime-local"),
-    Filter("until", "Until", "datetime-local"),
-    Filter("kind", "Kind", options=list(KINDS.items()), write=words.label),
+    ListFilter("object", "Exact name", "search"),
+    ListFilter("actor", "User", "text"),
+    ListFilter("since", "From", "datetime-local"),
+    ListFilter("until", "Until", "datetime-local"),
+    ListFilter("kind", "Kind", options=list(KINDS.items()), write=words.label),
 )
 
 
@@ -59,16 +59,16 @@ def changed_thing(entry: Entry) -> dict[str, str]:
 
 
 COLUMNS: Columns[Entry] = (
-    Column("Change", audit_text.change),
-    Column("Object", changed_thing, "link"),
-    Column("By", lambda each: words.actor(each.actor)),
-    Column("When", lambda each: each.at, "date"),
-    Column("Entry", lambda each: each.number, "number", phone=False),
+    ListColumn("Change", audit_text.change),
+    ListColumn("Object", changed_thing, "link"),
+    ListColumn("By", lambda each: words.actor(each.actor)),
+    ListColumn("When", lambda each: each.at, "date"),
+    ListColumn("Entry", lambda each: each.number, "number", phone=False),
 )
 CHANGES: Columns[Mapping[str, object]] = (
-    Column("Field", itemgetter("name")),
-    Column("Before", itemgetter("before"), "code"),
-    Column("After", itemgetter("after"), "code"),
+    ListColumn("Field", itemgetter("name")),
+    ListColumn("Before", itemgetter("before"), "code"),
+    ListColumn("After", itemgetter("after"), "code"),
 )
 
 
@@ -124,7 +124,7 @@ def show_entry(view: View, entry: Entry) -> None:
             }
         )
         if changes:
-            Table("Changed fields", CHANGES, key=itemgetter("name")).show(changes)
+            ListTable("Changed fields", CHANGES, key=itemgetter("name")).show(changes)
         same = words.many(num_same, "other field")
         tag("p", f"{same} unchanged." if changes else "No field was changed.", "note")
         with tag("div", "", "row row-end"):

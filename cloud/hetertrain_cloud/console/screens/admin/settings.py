@@ -18,8 +18,8 @@ from hetertrain_cloud.console.widgets.elements import (
     moment,
     tag,
 )
-from hetertrain_cloud.console.widgets.forms import Field
-from hetertrain_cloud.console.widgets.list_screen import Column, Columns, Table
+from hetertrain_cloud.console.widgets.forms import FormField
+from hetertrain_cloud.console.widgets.list_screen import Columns, ListColumn, ListTable
 from hetertrain_cloud.schemas.system import ConnectedBroker, SettingShown, SettingsShown
 
 SECONDS = 15.0
@@ -46,10 +46,10 @@ def origin(setting: SettingShown) -> dict[str, str]:
 
 
 COLUMNS: Columns[SettingShown] = (
-    Column("Setting", lambda each: each.name, "code"),
-    Column("Origin", origin, "pill"),
-    Column("Value", lambda each: each.value, "code"),
-    Column("Description", lambda each: each.description),
+    ListColumn("Setting", lambda each: each.name, "code"),
+    ListColumn("Origin", origin, "pill"),
+    ListColumn("Value", lambda each: each.value, "code"),
+    ListColumn("Description", lambda each: each.description),
 )
 
 
@@ -141,10 +141,10 @@ async def build(view: View) -> None:
     with card("", "card-flush"):
         with tag("div", "", "row filters"):
             name = "Find a setting"
-            search = Field(name, kind="search", quiet=True, placeholder=name, on_value=show)
+            search = FormField(name, kind="search", quiet=True, placeholder=name, on_value=show)
             text = "Settings are read at startup. Secrets are not shown."
             tag("p", text, "note")
-        table = Table("Settings", COLUMNS, key=lambda each: each.name)
+        table = ListTable("Settings", COLUMNS, key=lambda each: each.name)
         nothing = Region[bool](
             lambda is_empty: is_empty and empty("Nothing matches", "Try another word.")
         )

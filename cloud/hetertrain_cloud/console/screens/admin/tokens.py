@@ -20,8 +20,8 @@ from hetertrain_cloud.console.widgets.elements import (
     tag,
     with_code,
 )
-from hetertrain_cloud.console.widgets.forms import Dialog, Field
-from hetertrain_cloud.console.widgets.list_screen import Action, Column, Columns, List
+from hetertrain_cloud.console.widgets.forms import Dialog, FormField
+from hetertrain_cloud.console.widgets.list_screen import Action, Columns, List, ListColumn
 from hetertrain_cloud.schemas.users import TokenShown
 from hetertrain_core.identity.enrolment import AUTHORITY_FILE
 
@@ -43,12 +43,12 @@ def token_state(token: TokenShown, now: datetime) -> dict[str, str]:
 
 
 COLUMNS: Columns[TokenShown] = (
-    Column("Purpose", lambda each: each.label),
-    Column("State", lambda token: token_state(token, datetime.now(UTC)), "pill"),
-    Column("User", lambda each: each.user),
-    Column("Rights", lambda each: each.scopes, "labels"),
-    Column("Created", lambda each: each.created_at, "date", phone=False),
-    Column("Expires", lambda each: each.expires_at, "date"),
+    ListColumn("Purpose", lambda each: each.label),
+    ListColumn("State", lambda token: token_state(token, datetime.now(UTC)), "pill"),
+    ListColumn("User", lambda each: each.user),
+    ListColumn("Rights", lambda each: each.scopes, "labels"),
+    ListColumn("Created", lambda each: each.created_at, "date", phone=False),
+    ListColumn("Expires", lambda each: each.expires_at, "date"),
 )
 
 
@@ -82,12 +82,12 @@ def new_token(view: View, rights: Sequence[str], made: Callable[[], Awaitable[No
     with Dialog(view, "New API token", is_wide=True) as dialog:
         with tag("div", "", "form"):
             durations = list(DURATIONS.items())
-            label = Field("Purpose", example="nightly report", required=True)
-            days = Field("Valid for", "90", kind="select", options=durations)
+            label = FormField("Purpose", example="nightly report", required=True)
+            days = FormField("Valid for", "90", kind="select", options=durations)
         with tag("fieldset"):
             tag("legend", "Rights", "note")
             with tag("div", "", "form"):
-                scopes = {right: Field(right, False, kind="checkbox") for right in rights}
+                scopes = {right: FormField(right, False, kind="checkbox") for right in rights}
         error = Region[str](lambda text: text and tag("p", text, "error", role="alert"))
 
     async def send() -> None:

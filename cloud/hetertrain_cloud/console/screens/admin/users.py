@@ -10,8 +10,8 @@ from hetertrain_cloud.console.sso import reauthentication_url
 from hetertrain_cloud.console.view import Screen, View, to
 from hetertrain_cloud.console.widgets import forms
 from hetertrain_cloud.console.widgets.elements import Tone, button, card, link, tag
-from hetertrain_cloud.console.widgets.forms import Dialog, Field
-from hetertrain_cloud.console.widgets.list_screen import Action, Column, Columns, List
+from hetertrain_cloud.console.widgets.forms import Dialog, FormField
+from hetertrain_cloud.console.widgets.list_screen import Action, Columns, List, ListColumn
 from hetertrain_cloud.schemas.users import Me, UserShown
 
 SECONDS = 10.0
@@ -44,11 +44,11 @@ def is_local(user: UserShown | Me) -> bool:
 
 
 COLUMNS: Columns[UserShown] = (
-    Column("User", lambda each: each.name),
-    Column("State", state, "pill"),
-    Column("Role", lambda user: {"text": user.role, "tone": ROLE_TONES[user.role]}, "pill"),
-    Column("Login", lambda user: "password" if is_local(user) else "SSO", phone=False),
-    Column("Created", lambda each: each.created_at, "date"),
+    ListColumn("User", lambda each: each.name),
+    ListColumn("State", state, "pill"),
+    ListColumn("Role", lambda user: {"text": user.role, "tone": ROLE_TONES[user.role]}, "pill"),
+    ListColumn("Login", lambda user: "password" if is_local(user) else "SSO", phone=False),
+    ListColumn("Created", lambda each: each.created_at, "date"),
 )
 
 
@@ -142,8 +142,8 @@ class Users:
         dialog.buttons(action, send)
 
     async def _change_role(self, user: UserShown) -> None:
-        def field() -> Field:
-            return Field("Role", user.role, kind="select", options=list(ROLES.items()))
+        def field() -> FormField:
+            return FormField("Role", user.role, kind="select", options=list(ROLES.items()))
 
         title = f"Role of {user.name}"
         await self._change(user, title, "Change role", "", "has a new role", role=field)
@@ -171,9 +171,9 @@ class Users:
             return
         with Dialog(self._view, "New user") as dialog:
             fields = {
-                "name": Field("Name", example="anna", required=True),
+                "name": FormField("Name", example="anna", required=True),
                 "password": forms.password_field("Password of the new user"),
-                "role": Field("Role", "viewer", kind="select", options=list(ROLES.items())),
+                "role": FormField("Role", "viewer", kind="select", options=list(ROLES.items())),
                 **{name: make() for name, make in proof.items() if callable(make)},
             }
 

@@ -20,7 +20,7 @@ from hetertrain_cloud.control.access.pki.authority import (
     PASSPHRASE_FILE,
     Authority,
 )
-from hetertrain_cloud.control.db.tables import Installation, Replica
+from hetertrain_cloud.control.db.tables import ControlReplica, SharedInstallation
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_core.base.errors import CredentialError
 
@@ -61,12 +61,14 @@ def bind_certificate(transaction: Transaction, pem: str, *, may_replace: bool) -
     key = x509.load_pem_x509_certificate(pem.encode()).public_key()
     der = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     own = hashlib.sha256(der).hexdigest()
-    if transaction.scalar(select(Installation.authority_key)) == own:
+    if transaction.scalar(select(SharedInstallation.authority_key)) == own:
         return
-    first = insert(Installation).values(id=1, authority_key=own, term=0)
+    first = insert(SharedInstallation).values(id=1, authority_key=own, term=0)
     transaction.execute(first.on_conflict_do_nothing())
-    row = transaction.scalars(select(Installation).with_for_update()).one()
-    running = transaction.scalar(select(Replica.name).where(Replica.expires_at > func.now()))
+    row = transaction.scalars(select(SharedInstallation).with_for_update()).one()
+    running = transaction.scalar(
+        select(ControlReplica.name).where(ControlReplica.expires_at > func.now())
+    )
     if row.authority_key != own and (running or not may_replace):
         user = f", which {running} is using" if running else ""
         raise CredentialError(

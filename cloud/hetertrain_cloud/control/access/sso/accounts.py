@@ -12,10 +12,10 @@ from datetime import datetime, timedelta
 from sqlalchemy import exists, select
 
 from hetertrain_cloud.control.access import users
-from hetertrain_cloud.control.access.sso.identity import Identity
+from hetertrain_cloud.control.access.sso.identity import PersonIdentity
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
-from hetertrain_cloud.control.db.tables import Session, User
+from hetertrain_cloud.control.db.tables import LoginSession, User
 from hetertrain_core.base.logging import get_logger
 
 ACTOR = "single sign-on"
@@ -25,13 +25,13 @@ NAME_SUFFIX = ".sso"
 CODE_LIFETIME = timedelta(minutes=5)
 
 
-def find(change: Change, identity: Identity) -> User | None:
+def find(change: Change, identity: PersonIdentity) -> User | None:
     """Return an identity's account, locked, or None if it has none."""
     query = select(User).where(User.issuer == identity.issuer, User.subject == identity.subject)
     return change.transaction.scalars(query.with_for_update()).one_or_none()
 
 
-def create(change: Change, identity: Identity, role: str) -> User:
+def create(change: Change, identity: PersonIdentity, role: str) -> User:
     """Create an identity's account, under a free name that never changes.
 
     Raises:
@@ -61,7 +61,9 @@ def _free_name(change: Change, nickname: str) -> str:
     return next(name for name in names if change.transaction.get(User, name) is None)
 
 
-def confirm(change: Change, user: User, identity: Identity, role: str, asked_at: datetime) -> None:
+def confirm(
+    change: Change, user: User, identity: PersonIdentity, role: str, asked_at: datetime
+) -> None:
     """Record that the provider, when it was asked, gave a locked user this role.
 
     If it had omitted the user's groups under the same settings, their earlier access ends first.
@@ -75,7 +77,7 @@ def confirm(change: Change, user: User, identity: Identity, role: str, asked_at:
             user.role = role
 
 
-def deny(change: Change, user: User, identity: Identity) -> None:
+def deny(change: Change, user: User, identity: PersonIdentity) -> None:
     """Take the access of a locked user whose identity has no role.
 
     Keycloak and Okta omit the groups claim for a user without groups. A wrong setting looks the
@@ -115,10 +117,10 @@ def end_access(change: Change, user: User, reason: str) -> None:
         get_logger().info("sso_access_ended", user=user.name, reason=reason)
 
 
-def issue_code(change: Change, user: User, challenge: str, identity: Identity) -> str:
+def issue_code(change: Change, user: User, challenge: str, identity: PersonIdentity) -> str:
     """Return a one-time code for the terminal whose verifier has the SHA-256 ``challenge``."""
     code = secrets.token_hex(16)
-    pending = Session(
+    pending = LoginSession(
         digest=_code_digest(code, challenge),
         user=user.name,
         expires_at=change.now + CODE_LIFETIME,
@@ -128,17 +130,17 @@ def issue_code(change: Change, user: User, challenge: str, identity: Identity) -
     return code
 
 
-def redeem_code(change: Change, code: str, verifier: str) -> tuple[Session, str]:
+def redeem_code(change: Change, code: str, verifier: str) -> tuple[LoginSession, str]:
     """Exchange a one-time code for a session and its secret.
 
     Raises:
         ProblemError: 401, the code is unknown, used, expired or another terminal's.
     """
     transaction, digest = change.transaction, _code_digest(code, users.digest_of(verifier))
-    name = transaction.scalar(select(Session.user).where(Session.digest == digest))
+    name = transaction.scalar(select(LoginSession.user).where(LoginSession.digest == digest))
     # The user's lock makes a concurrent request wait, and then find the code gone.
     user = None if name is None else change.find(User, name)
-    pending = transaction.get(Session, digest)
+    pending = transaction.get(LoginSession, digest)
     if user is None or pending is None or change.now >= pending.expires_at:
         text = "the code is wrong, used or expired, or belongs to another login: start again"
         raise ProblemError(401, "credential_invalid", text)

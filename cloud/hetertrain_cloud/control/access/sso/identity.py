@@ -25,7 +25,7 @@ class Grant(BaseModel):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Identity:
+class PersonIdentity:
     """A person at the provider. Only ``issuer`` and ``subject`` identify them."""
 
     issuer: str

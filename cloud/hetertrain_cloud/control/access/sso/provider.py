@@ -18,7 +18,7 @@ from authlib.integrations.base_client import BaseApp, FrameworkIntegration, OAut
 from authlib.integrations.httpx_client import OAuth2Client
 from joserfc.errors import JoseError
 
-from hetertrain_cloud.control.access.sso.identity import Grant, Identity
+from hetertrain_cloud.control.access.sso.identity import Grant, PersonIdentity
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.sso_settings import DISCOVERY_PATH, SsoSettings
 from hetertrain_core.base.errors import SettingsError
@@ -110,7 +110,7 @@ class Provider:
 
     def redeem(
         self, code: str, *, redirect_uri: str, verifier: str, nonce: str, now: datetime
-    ) -> tuple[Identity, Grant | None]:
+    ) -> tuple[PersonIdentity, Grant | None]:
         """Exchange an authorization code. The grant is None if no refresh token was issued."""
         with _problems("redeeming the authorization code"):
             tokens = self._client.fetch_access_token(
@@ -128,7 +128,7 @@ class Provider:
                 )
         return self._identity(tokens, claims, scopes), grant
 
-    def refresh(self, grant: Grant, store: Callable[[Grant], None]) -> Identity | None:
+    def refresh(self, grant: Grant, store: Callable[[Grant], None]) -> PersonIdentity | None:
         """Return a user's current identity, or None if the provider has ended the grant.
 
         ``store`` receives a rotated refresh token before anything else can fail, because a provider
@@ -158,7 +158,7 @@ class Provider:
 
     def _identity(
         self, tokens: Mapping[str, Any], claims: Mapping[str, Any], scopes: str | None
-    ) -> Identity:
+    ) -> PersonIdentity:
         """Complete an ID token's claims: some providers give groups or names only as UserInfo."""
         claim, merged = self._settings.sso_groups_claim, claims
         request = json.dumps(
@@ -172,7 +172,7 @@ class Provider:
                 merged = {**self._client.userinfo(token=access | {"userinfo": claims}), **claims}
             auth_time, groups = claims.get("auth_time"), _groups(merged, claim)
             elsewhere = merged.get("_claim_names") or ()  # OpenID Connect Core, 5.6.2
-            return Identity(
+            return PersonIdentity(
                 issuer=claims["iss"],
                 subject=claims["sub"],
                 nickname=_nickname(merged),

@@ -22,7 +22,7 @@ from hetertrain_cloud.control.access.sso.identity import GRANT_PURPOSE, Grant
 from hetertrain_cloud.control.access.sso.relying_party import RelyingParty
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.room import Priority
-from hetertrain_cloud.control.db.tables import Session, Token, User
+from hetertrain_cloud.control.db.tables import LoginSession, Token, User
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_core.base.errors import HetertrainError
 from hetertrain_core.base.logging import get_logger
@@ -42,13 +42,13 @@ def run(stores: Stores, party: RelyingParty | None, stopping: threading.Event) -
     """Recheck users until the control plane stops. Without single sign-on, return at once."""
     while party is not None and not stopping.is_set():
         try:
-            Round(stores, party, stopping).run()
+            RecheckRound(stores, party, stopping).run()
         except Exception as error:  # The thread must survive an outage of the database.
             get_logger(part="control").error("sso_rechecks_failed", error=type(error).__name__)
         stopping.wait(POLL_SECONDS)
 
 
-class Round:
+class RecheckRound:
     """One pass over the users who are due for a recheck."""
 
     def __init__(self, stores: Stores, party: RelyingParty, stopping: threading.Event) -> None:
@@ -126,7 +126,7 @@ class Round:
 
 
 def _has_credentials(change: Change, name: str) -> bool:
-    session = exists().where(Session.user == name, Session.expires_at > change.now)
+    session = exists().where(LoginSession.user == name, LoginSession.expires_at > change.now)
     token = exists().where(
         Token.user == name, Token.expires_at > change.now, Token.revoked_at.is_(None)
     )

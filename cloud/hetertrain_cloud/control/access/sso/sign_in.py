@@ -12,7 +12,7 @@ from pydantic import BaseModel, Field
 
 from hetertrain_cloud.control.access import users
 from hetertrain_cloud.control.access.sso import accounts
-from hetertrain_cloud.control.access.sso.identity import GRANT_PURPOSE, Identity
+from hetertrain_cloud.control.access.sso.identity import GRANT_PURPOSE, PersonIdentity
 from hetertrain_cloud.control.access.sso.relying_party import RelyingParty
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.room import Priority
@@ -27,7 +27,7 @@ GROUPS_LOGGED = 50
 _waiting = threading.BoundedSemaphore(WAITING_MAX)
 
 
-class Attempt(BaseModel):
+class SignInAttempt(BaseModel):
     """A sign-in in progress. The browser holds it in an encrypted cookie."""
 
     redirect_uri: str
@@ -44,7 +44,7 @@ class Attempt(BaseModel):
     verifier: str = Field(default_factory=secrets.token_urlsafe, repr=False)
 
 
-def authorization_url(party: RelyingParty, attempt: Attempt) -> str:
+def authorization_url(party: RelyingParty, attempt: SignInAttempt) -> str:
     """Return the provider's page for an attempt.
 
     Raises:
@@ -61,8 +61,8 @@ def authorization_url(party: RelyingParty, attempt: Attempt) -> str:
 
 
 def finish(
-    stores: Stores, party: RelyingParty, attempt: Attempt, code: str, *, names_issuer: bool
-) -> str | Attempt:
+    stores: Stores, party: RelyingParty, attempt: SignInAttempt, code: str, *, names_issuer: bool
+) -> str | SignInAttempt:
     """Redeem the provider's authorization code, and let the user in.
 
     ``names_issuer`` tells whether the redirect that brought the code named our issuer.
@@ -106,7 +106,7 @@ def finish(
         return users.begin_session(change, user, identity.authenticated_at)[1]
 
 
-def _require_role(stores: Stores, party: RelyingParty, identity: Identity) -> str:
+def _require_role(stores: Stores, party: RelyingParty, identity: PersonIdentity) -> str:
     """Return an identity's role. Without one, end the access that it had, and refuse it."""
     settings, groups = party.settings, identity.groups or frozenset()
     if (role := settings.role_of(groups)) is not None:
@@ -134,7 +134,7 @@ def _require_role(stores: Stores, party: RelyingParty, identity: Identity) -> st
     raise ProblemError(403, "sso_no_role", text)
 
 
-def _with_consent(attempt: Attempt, *, knows_offline_access: bool) -> Attempt:
+def _with_consent(attempt: SignInAttempt, *, knows_offline_access: bool) -> SignInAttempt:
     # Strict providers issue a refresh token only after prompt=consent (OpenID Connect Core, 11).
     # The first attempt omits it, because companies often forbid their users to give consent.
     if attempt.asks_consent:
@@ -150,7 +150,7 @@ def _with_consent(attempt: Attempt, *, knows_offline_access: bool) -> Attempt:
             )
         raise ProblemError(403, "sso_refused", text)
     kept = attempt.model_dump(exclude={"state", "nonce", "verifier", "asks_consent"})
-    return Attempt(**kept, asks_consent=True)
+    return SignInAttempt(**kept, asks_consent=True)
 
 
 @contextmanager

@@ -25,7 +25,7 @@ from hetertrain_core.evaluation.names import has_no_mean
 from hetertrain_core.protocol.signals.declaration import TARGET_METRICS, SignalInput
 from hetertrain_core.releases.canary.detections import COSTS, COUNTS
 from hetertrain_core.releases.phrases import reworded
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.release import DISAGREEMENT, Manifest, WatchRule
 from hetertrain_core.releases.standing import ReasonCode, Standing
 
@@ -85,7 +85,7 @@ def _of_rule(transaction: Transaction, release: Release, nodes: set[str]) -> lis
 
 
 def _without_counts(
-    transaction: Transaction, release: Release, earlier: Sequence[tuple[str, Record]]
+    transaction: Transaction, release: Release, earlier: Sequence[tuple[str, ReleaseRecord]]
 ) -> list[str]:
     """Warn of the vehicles that have reported a detector's score, but never its counts."""
     metric = WatchRule.parse(release.watch).metric
@@ -104,7 +104,7 @@ def _unchecked(
     transaction: Transaction,
     release: Release,
     nodes: set[str],
-    earlier: Sequence[tuple[str, Record]],
+    earlier: Sequence[tuple[str, ReleaseRecord]],
 ) -> list[str]:
     """Warn of the vehicles in which the rule's ``current`` may have no value."""
     able = measured_vehicles(rollout_of(release), earlier)

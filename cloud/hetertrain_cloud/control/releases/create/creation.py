@@ -6,14 +6,14 @@ from dataclasses import asdict
 
 from hetertrain_cloud.control.coverage.result import coverage_of
 from hetertrain_cloud.control.db.database import find
-from hetertrain_cloud.control.db.origin import Finding, Origin
+from hetertrain_cloud.control.db.origin import Origin, ReleaseFinding
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, not_found
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.jobs.doubts import figure_doubts
 from hetertrain_cloud.control.jobs.groups import check_worst
 from hetertrain_cloud.control.jobs.jobs import keep_version
 from hetertrain_cloud.control.jobs.models import model_file
-from hetertrain_cloud.control.nodes.fleet import Fleet
+from hetertrain_cloud.control.nodes.fleet import FleetCensus
 from hetertrain_cloud.control.queries.evaluation_view import evaluation_shown
 from hetertrain_cloud.control.queries.job_results import JobResults
 from hetertrain_cloud.control.queries.named_versions import best_version, version_number
@@ -32,7 +32,11 @@ from hetertrain_cloud.store.checkpoints import metadata_of
 
 
 def create(
-    stores: Stores, fleet: Fleet, key_holders: KeyHolders, actor: str, wanted: rules.NewRelease
+    stores: Stores,
+    fleet: FleetCensus,
+    key_holders: KeyHolders,
+    actor: str,
+    wanted: rules.NewRelease,
 ) -> Release:
     """Store a release that waits for its export, and keep its version's model for good.
 
@@ -72,7 +76,9 @@ def create(
         check_worst(evidence.groups, wanted.worst, current.groups if current else None)
     against, unknown = of_version(stores, job, wanted, version, digest, coverage)
     if wanted.shadow:  # A shadow does no harm until it is promoted.
-        origin = origin.changed(deferred=[Finding(code=r.code, text=r.text) for r in against])
+        origin = origin.changed(
+            deferred=[ReleaseFinding(code=r.code, text=r.text) for r in against]
+        )
         against = []
     span = fleet.census(stores.now()).recording_span(job)
     if metadata_of(model_file(models, version, is_promoted=True))["digest"] != digest:

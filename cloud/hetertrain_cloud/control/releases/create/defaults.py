@@ -18,7 +18,7 @@ from typing import NamedTuple
 from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain_cloud.control.db.origin import Headline
+from hetertrain_cloud.control.db.origin import RecordedHeadline
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.releases import verdicts
@@ -31,7 +31,7 @@ from hetertrain_core.base.text import first_of
 from hetertrain_core.evaluation.names import Direction, direction_of, has_no_mean, words
 from hetertrain_core.releases.canary.detections import COSTS, COUNTS, Detections
 from hetertrain_core.releases.canary.production_error import FRESH_SECONDS
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.release import DISAGREEMENT, WATCH_CHARACTERS_MAX, WatchRule
 from hetertrain_core.releases.standing import Standing
 
@@ -75,7 +75,7 @@ class Situation:
     """The vehicles that have said what became of an earlier release."""
     is_hidden: bool = False
     """Only vehicles that disclose no result have had the predecessor."""
-    headline: Headline | None = None
+    headline: RecordedHeadline | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -163,7 +163,7 @@ def _derive(situation: Situation) -> tuple[str, int, int]:
     return watch, min(max(int(usual), REPORTS_MIN), REPORTS), len(own)
 
 
-def _metric(names: Sequence[str], headline: Headline | None) -> tuple[str, Direction]:
+def _metric(names: Sequence[str], headline: RecordedHeadline | None) -> tuple[str, Direction]:
     """Choose the headline metric, or else the first one, among those that a rule judges well."""
     directions = {name: direction_of(name) for name in names if _fits_a_rule(name)}
     if headline and headline.name in directions and headline.direction in ("min", "max"):
@@ -245,8 +245,8 @@ def situation_of(transaction: Transaction, new: Release, fleet: Fleet, now: date
 
 
 def _combined(
-    newest: tuple[Release, Record],
-    sound: tuple[Release, Record] | None,
+    newest: tuple[Release, ReleaseRecord],
+    sound: tuple[Release, ReleaseRecord] | None,
     seen_at: datetime | None,
     now: datetime,
 ) -> Reported | None:
@@ -264,7 +264,7 @@ def _combined(
 
 
 def _reported(
-    release: Release, record: Record, seen_at: datetime | None, now: datetime
+    release: Release, record: ReleaseRecord, seen_at: datetime | None, now: datetime
 ) -> Reported | None:
     """Return what a vehicle still reports. Its means remain after a metric's last report."""
     if seen_at is not None and seen_at.timestamp() - record.heard_at > FRESH_SECONDS:

@@ -12,32 +12,32 @@ from hetertrain_cloud.control.jobs.groups import Groups, read_groups
 from hetertrain_cloud.control.jobs.models import best
 from hetertrain_cloud.control.queries.job_results import JobResults, PrivateRecord
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.store.records.evaluation_record import Record
+from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord
 from hetertrain_cloud.text import evaluation_text
 from hetertrain_core.base.text import first_of
 from hetertrain_core.learning.layout import Role
 
 
 @dataclass(frozen=True, slots=True)
-class Evidence:
+class ReleaseEvidence:
     """The figures that go with a release."""
 
     metrics: dict[str, float] = field(default_factory=dict)
     groups: Groups = field(default_factory=dict)
-    record: Record | None = None
+    record: EvaluationRecord | None = None
     caveat: str = ""
 
 
 def evidence_for(
     stores: Stores, job: Job, version: int, digest: str, *, is_waived: bool
-) -> Evidence:
+) -> ReleaseEvidence:
     """Return the figures of the model with this digest, or why there are none.
 
     Raises:
         ProblemError: 409, no node has the frozen tensors that the release would have.
     """
     if is_waived:
-        return Evidence(caveat="released without metrics, as asked")
+        return ReleaseEvidence(caveat="released without metrics, as asked")
     history = JobResults(stores, job)
     groups = read_groups(stores.database, history, job.name, version)
     record = history.evaluations([version]).get(version)
@@ -45,8 +45,8 @@ def evidence_for(
         # An earlier release kept the evaluated model only of the best version, in the cloud.
         is_best = version == best(stores.models(job.name))
         if is_best and history.measured(version) and not job.specification.get("initial_model"):
-            return Evidence(history.measured(version), groups)
-        return Evidence(
+            return ReleaseEvidence(history.measured(version), groups)
+        return ReleaseEvidence(
             groups=groups, caveat=f"no metrics: this model of version {version} was not evaluated"
         )
     summary = record.summary
@@ -57,18 +57,18 @@ def evidence_for(
             f"{', '.join(summary.differing)}. Let the task build them identically on every node",
         )
     if record.digest != digest:
-        return Evidence(
+        return ReleaseEvidence(
             caveat=f"no metrics: those of version {version} were measured on an averaged model"
         )
     if not record.is_complete:
-        return Evidence(caveat=f"no metrics: nodes are still evaluating version {version}")
+        return ReleaseEvidence(caveat=f"no metrics: nodes are still evaluating version {version}")
     if names := _local_arrays(stores, job):
         text = f"no metrics: the file lacks the nodes' own {first_of(names, 4)}"
-        return Evidence(groups=groups, caveat=text)
-    return Evidence(summary.metrics, groups, record, _weakness(record))
+        return ReleaseEvidence(groups=groups, caveat=text)
+    return ReleaseEvidence(summary.metrics, groups, record, _weakness(record))
 
 
-def check_carried(evidence: Evidence, version: int, wanted: Iterable[str]) -> None:
+def check_carried(evidence: ReleaseEvidence, version: int, wanted: Iterable[str]) -> None:
     """Insist on the metrics that the vehicles' programs read from a release.
 
     Raises:
@@ -83,7 +83,7 @@ def check_carried(evidence: Evidence, version: int, wanted: Iterable[str]) -> No
         )
 
 
-def _weakness(record: Record) -> str:
+def _weakness(record: EvaluationRecord) -> str:
     summary = record.summary
     if isinstance(record, PrivateRecord):
         figures = record.estimates.values()

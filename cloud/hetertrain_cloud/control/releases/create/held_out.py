@@ -24,7 +24,7 @@ from hetertrain_cloud.control.releases.create.lineage import line_of
 from hetertrain_cloud.control.releases.released_versions import in_use, releases_of, stands_for
 from hetertrain_cloud.control.releases.releases import NewRelease, labels_for
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.decisions.divergence import Score
+from hetertrain_cloud.decisions.divergence import FleetScore
 from hetertrain_cloud.store.records.comparison_record import Compared, read_comparison
 from hetertrain_core.evaluation.comparison import EXAMPLES_TOLERANCE, has_same_data
 from hetertrain_core.evaluation.deficit import TOLERANCE, Deficits, deficit_between, deficits_of
@@ -38,7 +38,7 @@ ALIKE_SECONDS = 86_400.0
 
 
 @dataclass(frozen=True, slots=True)
-class Contest:
+class HeldOutContest:
     """How a version compares with one release, on the vehicles in which it would replace that."""
 
     release: Release
@@ -68,7 +68,7 @@ class _Measured:
 
 def contests(
     stores: Stores, job: Job, headline: Headline, wanted: NewRelease, version: int, digest: str
-) -> Iterator[Contest]:
+) -> Iterator[HeldOutContest]:
     """Compare a version with each release in use that has other weights, and that it replaces."""
     history = JobResults(stores, job)
     with stores.database.read() as transaction:
@@ -104,7 +104,7 @@ def contests(
                 found = pair.in_one_round(new, copy, 0)
             if old and not found:
                 found = pair.apart(new, old)
-        yield found or Contest(release)
+        yield found or HeldOutContest(release)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +116,7 @@ class _Pairing:
     nodes: Mapping[str, Labels]
     is_whole: bool
 
-    def in_one_round(self, new: _Measured, old: _Measured, rival: int) -> Contest | None:
+    def in_one_round(self, new: _Measured, old: _Measured, rival: int) -> HeldOutContest | None:
         """Compare two versions of one job on the same data; ``rival`` is the old one's number."""
         if new.compared and old.compared:
             first = new.compared.request, old.compared.request
@@ -138,7 +138,7 @@ class _Pairing:
             return self._of_values("same", new, new.values[0], new.beside_best[1])
         return None
 
-    def apart(self, new: _Measured, old: _Measured) -> Contest | None:
+    def apart(self, new: _Measured, old: _Measured) -> HeldOutContest | None:
         """Compare two models that were measured at different times."""
         if new.source != old.source:
             return None
@@ -165,7 +165,7 @@ class _Pairing:
 
     def _on_nodes(
         self, data: Data, new: _Measured, old: _Measured, nodes: set[str]
-    ) -> Contest | None:
+    ) -> HeldOutContest | None:
         answered = (len(self.nodes.keys() & each.results.keys()) for each in (new, old))
         # Two samples of a large fleet have few nodes in common, which are enough.
         if len(nodes) < min(3, *answered):
@@ -178,14 +178,16 @@ class _Pairing:
         groups = {label: names for each in kept for label, names in each.items()}
         ours, theirs = ({node: each.results[node] for node in nodes} for each in (new, old))
         found = deficits_of(self.headline, ours, theirs, groups)
-        return Contest(self.release, data, found) if found else None
+        return HeldOutContest(self.release, data, found) if found else None
 
-    def _of_values(self, data: Data, new: _Measured, ours: float, theirs: float) -> Contest | None:
+    def _of_values(
+        self, data: Data, new: _Measured, ours: float, theirs: float
+    ) -> HeldOutContest | None:
         if not self.is_whole and new.source != "cloud":
             return None
         nodes = 0 if new.source == "cloud" else max(new.nodes, 1)
         found = deficit_between(self.headline, ours, theirs, examples=new.examples, nodes=nodes)
-        return Contest(self.release, data, Deficits(found))
+        return HeldOutContest(self.release, data, Deficits(found))
 
 
 def _of_release(
@@ -217,7 +219,9 @@ def _stored(
     if record is None or not record.is_complete or digest not in (None, record.digest):
         return None
     figure, comparison = record.summary.figures.get(headline.name), read_comparison(history)
-    values: tuple[float, ...] = (Score.from_figure(figure).value, figure.mean) if figure else ()
+    values: tuple[float, ...] = (
+        (FleetScore.from_figure(figure).value, figure.mean) if figure else ()
+    )
     if figure and isinstance(record, PrivateRecord):
         mean = record.estimates[headline.name].mean
         values = mean.low, mean.high

@@ -18,7 +18,7 @@ from hetertrain_cloud.control.db.problems import ProblemError, conflict, time_te
 from hetertrain_cloud.control.db.tables import Job, Node, Release
 from hetertrain_cloud.control.queries.job_results import JobResults
 from hetertrain_cloud.control.releases import releases as rules
-from hetertrain_cloud.control.releases.create.evidence import Evidence
+from hetertrain_cloud.control.releases.create.evidence import ReleaseEvidence
 from hetertrain_cloud.control.releases.create.lineage import line_of
 from hetertrain_cloud.control.releases.released_versions import in_use, releases_of, stands_for
 from hetertrain_cloud.control.stores import Stores
@@ -66,7 +66,7 @@ def _why_stuck(transaction: Transaction, release: Release, now: datetime) -> str
 
 
 def check_better(
-    stores: Stores, job: Job, wanted: rules.NewRelease, version: int, evidence: Evidence
+    stores: Stores, job: Job, wanted: rules.NewRelease, version: int, evidence: ReleaseEvidence
 ) -> str:
     """Insist that the best version beats each release that it would replace by ``if_better``.
 
@@ -128,7 +128,7 @@ def check_better(
 def _against_other_job(
     job: Job,
     headline: Headline,
-    evidence: Evidence,
+    evidence: ReleaseEvidence,
     release: Release,
     compare: Callable[[int], Gain],
 ) -> tuple[Gain, str]:
@@ -191,7 +191,7 @@ def _check_take_backs(releases: Sequence[Release], labels: Mapping[str, str]) ->
         raise conflict("release_stuck", text)
 
 
-def _measured_headline(history: JobResults, version: int, evidence: Evidence) -> Headline:
+def _measured_headline(history: JobResults, version: int, evidence: ReleaseEvidence) -> Headline:
     """Return the job's headline, if the model to be released is trained and has a value of it."""
     if not version or is_untrained(history, version):
         raise conflict("nothing_measured", f"the best version, {version}, is untrained")

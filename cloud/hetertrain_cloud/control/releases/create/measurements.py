@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from pydantic import Field
 
 from hetertrain._export import file_figures
-from hetertrain._export.file_figures import Measured, Measurement
+from hetertrain._export.file_figures import FileMeasurement, MeasuringOutcome
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.origin import Origin, Unverified
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
@@ -31,7 +31,7 @@ class FileRefusedError(ProblemError):
     """A release has failed for its files. The code is that of a refusal, or ``figure_missing``."""
 
 
-class NewMeasurement(Measured):
+class NewMeasurement(MeasuringOutcome):
     """The figures of a release's files, or the news that there will be none."""
 
     accept: AcceptedCodes = Field([])
@@ -84,7 +84,7 @@ def record(change: Change, name: str, given: NewMeasurement) -> Release:
     return release
 
 
-def _check_fit(origin: Origin, manifest: Manifest, found: Measurement) -> None:
+def _check_fit(origin: Origin, manifest: Manifest, found: FileMeasurement) -> None:
     compared, own = (found.headline, found.direction), origin.headline
     if found.file not in manifest.files:
         text = f"the release has no file {found.file}"

@@ -9,7 +9,12 @@ from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.doubts import release_doubts, reversed_rule
 from hetertrain_cloud.control.queries.job_results import JobResults
-from hetertrain_cloud.control.releases.create.held_out import TOLERANCES, Contest, Data, contests
+from hetertrain_cloud.control.releases.create.held_out import (
+    TOLERANCES,
+    Data,
+    HeldOutContest,
+    contests,
+)
 from hetertrain_cloud.control.releases.create.lineage import parent_of
 from hetertrain_cloud.control.releases.releases import NewRelease
 from hetertrain_cloud.control.stores import Stores
@@ -119,7 +124,9 @@ def _of_coverage(
     return [Finding("coverage_poor", finding, remedy)] * is_poor
 
 
-def _of_contests(metric: str, version: int, compared: Sequence[Contest]) -> Iterator[Finding]:
+def _of_contests(
+    metric: str, version: int, compared: Sequence[HeldOutContest]
+) -> Iterator[Finding]:
     """Refuse a version that is clearly worse than a release in use, or else in some groups."""
     for each in compared:
         other = f"{each.release.name} (version {each.release.version})"

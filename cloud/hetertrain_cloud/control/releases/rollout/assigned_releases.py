@@ -11,7 +11,7 @@ from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.messages import RELEASES_MAX
 from hetertrain_core.releases.messages import RECALLED_MAX, Alternatives, Recall, Shadows
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.standing import GONE, PRESENT, Standing
 
 
@@ -35,7 +35,7 @@ def assigned_releases(
     node: str,
     labels: Labels,
     rollouts: Sequence[Rollout],
-    records: Mapping[str, Record],
+    records: Mapping[str, ReleaseRecord],
     admitted: Collection[str] = (),
 ) -> AssignedReleases:
     """Return a vehicle's order. ``rollouts`` are newest first, its ``records`` by digest.
@@ -75,7 +75,11 @@ def assigned_releases(
 
 
 def _offer(
-    order: AssignedReleases, rollout: Rollout, records: Mapping[str, Record], *, is_admitted: bool
+    order: AssignedReleases,
+    rollout: Rollout,
+    records: Mapping[str, ReleaseRecord],
+    *,
+    is_admitted: bool,
 ) -> None:
     """Add a release that has reached the vehicle, unless it has no use beside the later ones."""
     if rollout.state == Phase.SHADOW:
@@ -92,7 +96,7 @@ def _offer(
         order.earlier.append(rollout)
 
 
-def _retry(order: AssignedReleases, rollout: Rollout, record: Record) -> None:
+def _retry(order: AssignedReleases, rollout: Rollout, record: ReleaseRecord) -> None:
     """Offer a release again until the vehicle has passed it. An undisclosed one may have failed."""
     is_open = record.is_retried and record.is_good is None
     # A later failure is news, which must count against the release at once.
@@ -103,7 +107,7 @@ def _retry(order: AssignedReleases, rollout: Rollout, record: Record) -> None:
 
 
 def _recall(
-    order: AssignedReleases, rollout: Rollout, labels: Labels, record: Record | None
+    order: AssignedReleases, rollout: Rollout, labels: Labels, record: ReleaseRecord | None
 ) -> None:
     is_shadow = bool(rollout.shadow_frame) and not rollout.frame
     # A shadow ends when orders leave it out, unless a restore has undone its promotion.

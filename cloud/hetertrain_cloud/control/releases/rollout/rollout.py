@@ -5,8 +5,8 @@
     [shadow] -> rolling_out (stage 0, 1, ...) -> complete
         '------------'------------------------------'-> taken_back
 
-Its state is a ``Rollout`` for each release and a ``Record`` for each release and vehicle. The
-driver stores what ``hear`` and ``step`` return before it sends the orders (``release_order``).
+Its state is a ``Rollout`` for each release and a ``ReleaseRecord`` for each release and vehicle.
+The driver stores what ``hear`` and ``step`` return before it sends the orders (``release_order``).
 
 A stage is a share of the vehicles, always the same ones of a release and more with each stage. It
 ends when enough of them have passed the release, and their comparison meets the rule. If too many
@@ -39,7 +39,7 @@ from hetertrain_cloud.control.releases.rollout.rollout_state import (
     Rollout,
     place_of,
 )
-from hetertrain_cloud.control.releases.rollout.stage_tally import GOOD_SHARE, Stage
+from hetertrain_cloud.control.releases.rollout.stage_tally import GOOD_SHARE, RolloutStage
 from hetertrain_cloud.decisions.lifecycle import OFFERED, Phase
 from hetertrain_cloud.text.labels import label
 from hetertrain_core.evaluation.influence import speak_for
@@ -48,7 +48,7 @@ from hetertrain_core.releases.canary.detections import Detections
 from hetertrain_core.releases.canary.disagreement import FAULTY_VEHICLES, FLEET_MIN
 from hetertrain_core.releases.canary.production_error import FRESH_SECONDS, Window
 from hetertrain_core.releases.phrases import reworded
-from hetertrain_core.releases.record import Record, after_heartbeat
+from hetertrain_core.releases.record import ReleaseRecord, after_heartbeat
 from hetertrain_core.releases.standing import GONE, PRESENT, Standing
 
 STALL_SECONDS = 86_400.0
@@ -67,7 +67,7 @@ UNSTAGE = "undisclosed vehicles report no result: roll it back, and release with
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class RolloutStep:
     """What becomes of a rollout."""
 
     rollout: Rollout
@@ -80,13 +80,13 @@ class Step:
 
 
 def hear(
-    records: Mapping[str, Record],
+    records: Mapping[str, ReleaseRecord],
     states: Sequence[ReleaseState],
     rollouts: Mapping[str, Rollout],
     now: float,
     *,
     is_online: bool,
-) -> dict[str, Record]:
+) -> dict[str, ReleaseRecord]:
     """Return a vehicle's records after a heartbeat; they and ``rollouts`` are by digest.
 
     A last will is as old as its connection, so only a new verdict in it counts.
@@ -117,7 +117,7 @@ def hear(
 
 
 def fresh_windows(
-    rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: float
+    rollout: Rollout, fleet: Fleet, records: Mapping[str, ReleaseRecord], now: float
 ) -> dict[str, Window]:
     """Return the recent windows of the active vehicles that use a release, by vehicle."""
     return {
@@ -160,7 +160,7 @@ def fill_stage(
     return replace(rollout, place_max=last, num_vehicles=num_vehicles)
 
 
-def admitted(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record]) -> set[str]:
+def admitted(rollout: Rollout, fleet: Fleet, records: Mapping[str, ReleaseRecord]) -> set[str]:
     """Name the late vehicles that may activate a release before its last stage.
 
     These are the stage's original vehicles, and those that have become ready while it lacks others.
@@ -183,11 +183,11 @@ def _stage_size(rollout: Rollout, num_fleet: int) -> int:
 def step(
     rollout: Rollout,
     fleet: Fleet,
-    records: Mapping[str, Record],
+    records: Mapping[str, ReleaseRecord],
     now: float,
     why_keep: Callable[[], str] = str,
     measured: Collection[str] = (),
-) -> Step:
+) -> RolloutStep:
     """Advance a rollout, take it back, or say what it waits for.
 
     Args:
@@ -202,9 +202,9 @@ def step(
     """
     if rollout.state == Phase.SHADOW:
         unwilling = {node for node, record in records.items() if record.state == Standing.NO_SHADOW}
-        return Step(fill_stage(rollout, fleet, unwilling))
+        return RolloutStep(fill_stage(rollout, fleet, unwilling))
     if rollout.state not in OFFERED or rollout.is_retired:
-        return Step(rollout)
+        return RolloutStep(rollout)
     records = {
         n: each
         for n, each in records.items()
@@ -220,11 +220,11 @@ def step(
 def _step_offered(
     rollout: Rollout,
     fleet: Fleet,
-    records: Mapping[str, Record],
+    records: Mapping[str, ReleaseRecord],
     unchecked: set[str],
     now: float,
     why_keep: Callable[[], str],
-) -> Step:
+) -> RolloutStep:
     is_open = rollout.state == Phase.ROLLING_OUT
     if is_open:
         suspects = _suspects(rollout, fleet, records)
@@ -238,23 +238,25 @@ def _step_offered(
             for node, record in records.items()
             if record.is_against or (node in fleet and rollout.fits(fleet[node]))
         }
-    stage = Stage(rollout, records, unchecked)
+    stage = RolloutStage(rollout, records, unchecked)
     if failed := stage.failure():
         if stage.recalling:  # Somebody has taken it back already, and only the database forgot.
-            return Step(replace(rollout, state=Phase.TAKEN_BACK, since=now), True, failed)
+            return RolloutStep(replace(rollout, state=Phase.TAKEN_BACK, since=now), True, failed)
         return _on_failure(stage, failed, why_keep, now)
     if not is_open:
-        return Step(rollout)
+        return RolloutStep(rollout)
     if not rollout.num_vehicles:
-        return Step(rollout, reason="no active vehicle has its labels", is_stalled=True)
+        return RolloutStep(rollout, reason="no active vehicle has its labels", is_stalled=True)
     if not stage.num_willing and any(r.is_late > r.awaits_application for r in records.values()):
-        return Step(rollout, reason="the first vehicles whose applications are ready")
+        return RolloutStep(rollout, reason="the first vehicles whose applications are ready")
     if not stage.num_willing:
-        return Step(rollout, reason=_why_none_takes_part(records), is_stalled=True)
+        return RolloutStep(rollout, reason=_why_none_takes_part(records), is_stalled=True)
     return _step_stage(stage, fleet, why_keep, now)
 
 
-def _step_stage(stage: Stage, fleet: Fleet, why_keep: Callable[[], str], now: float) -> Step:
+def _step_stage(
+    stage: RolloutStage, fleet: Fleet, why_keep: Callable[[], str], now: float
+) -> RolloutStep:
     """Step a stage in which not too many vehicles have failed."""
     rollout, records = stage.rollout, stage.records
     num_absent, num_fleet = _num_absent(stage, fleet, now), sum(map(rollout.fits, fleet.values()))
@@ -272,12 +274,12 @@ def _step_stage(stage: Stage, fleet: Fleet, why_keep: Callable[[], str], now: fl
             return replace(waiting, reason=f"{waiting.reason.rstrip('; ')}; {num} {UNPROVEN}")
         return waiting
     if found.is_good is None:
-        return Step(rollout, reason=found.why, is_stalled=_is_idle(rollout, records, now))
+        return RolloutStep(rollout, reason=found.why, is_stalled=_is_idle(rollout, records, now))
     rollout = replace(rollout, since=now, num_judged=stage.num_judged)
     if rollout.is_last_stage:
-        return Step(replace(rollout, state=Phase.COMPLETE), True)
+        return RolloutStep(replace(rollout, state=Phase.COMPLETE), True)
     declining = {node for node, record in records.items() if record.is_declined}
-    return Step(
+    return RolloutStep(
         fill_stage(
             replace(rollout, stage=rollout.stage + 1), fleet, declining, _num_late(fleet, records)
         ),
@@ -285,11 +287,11 @@ def _step_stage(stage: Stage, fleet: Fleet, why_keep: Callable[[], str], now: fl
     )
 
 
-def _num_late(fleet: Fleet, records: Mapping[str, Record]) -> int:
+def _num_late(fleet: Fleet, records: Mapping[str, ReleaseRecord]) -> int:
     return sum(each.is_late and each.is_declined for n, each in records.items() if n in fleet)
 
 
-def _mute(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record]) -> set[str]:
+def _mute(rollout: Rollout, fleet: Fleet, records: Mapping[str, ReleaseRecord]) -> set[str]:
     """Return a release's vehicles that have sent neither a comparison nor a failure."""
     return {
         node
@@ -299,7 +301,7 @@ def _mute(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record]) -> set[
     }
 
 
-def _num_absent(stage: Stage, fleet: Fleet, now: float) -> int:
+def _num_absent(stage: RolloutStage, fleet: Fleet, now: float) -> int:
     """Count the vehicles without a verdict for which a default stage has waited long enough."""
     rollout, since = stage.rollout, now - ABSENT_SECONDS
     if not (rollout.has_default_rule or rollout.has_default_stages) or rollout.since > since:
@@ -316,7 +318,7 @@ def _num_absent(stage: Stage, fleet: Fleet, now: float) -> int:
     )
 
 
-def measured_vehicles(rollout: Rollout, earlier: Iterable[tuple[str, Record]]) -> set[str]:
+def measured_vehicles(rollout: Rollout, earlier: Iterable[tuple[str, ReleaseRecord]]) -> set[str]:
     """Name the vehicles that have reported the metric of a rule with ``current``.
 
     ``earlier`` has the vehicles' records of the other releases under its name. For the
@@ -334,7 +336,7 @@ def measured_vehicles(rollout: Rollout, earlier: Iterable[tuple[str, Record]]) -
     }
 
 
-def _outranked(records: Mapping[str, Record], expected: Iterable[str]) -> set[str]:
+def _outranked(records: Mapping[str, ReleaseRecord], expected: Iterable[str]) -> set[str]:
     """Return the vehicles that keep a release unchecked, if others are checking it or are
     ``expected`` to, and those are more than exceptions.
     """
@@ -356,17 +358,19 @@ def _outranked(records: Mapping[str, Record], expected: Iterable[str]) -> set[st
     return {node for node in kept if records[node].is_unchecked}
 
 
-def _on_failure(stage: Stage, reason: str, why_keep: Callable[[], str], now: float) -> Step:
+def _on_failure(
+    stage: RolloutStage, reason: str, why_keep: Callable[[], str], now: float
+) -> RolloutStep:
     """Take a failed release back, unless all vehicles have it and there is a reason to keep it."""
     rollout = stage.rollout
     is_complete = rollout.state == Phase.COMPLETE
     if not ((is_complete or rollout.is_last_stage) and (why_kept := why_keep())):
-        return Step(replace(rollout, state=Phase.TAKEN_BACK, since=now), True, reason)
+        return RolloutStep(replace(rollout, state=Phase.TAKEN_BACK, since=now), True, reason)
     if is_complete:
-        return Step(rollout, reason=reason.partition("; ")[0], why_kept=why_kept)
+        return RolloutStep(rollout, reason=reason.partition("; ")[0], why_kept=why_kept)
     # All vehicles have the offer, and an open rollout would block the job's next release.
     ended = replace(rollout, state=Phase.COMPLETE, since=now, num_judged=stage.num_judged)
-    return Step(ended, True)
+    return RolloutStep(ended, True)
 
 
 def why_keep(
@@ -392,7 +396,7 @@ def why_keep(
     return ""
 
 
-def _suspects(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record]) -> set[str]:
+def _suspects(rollout: Rollout, fleet: Fleet, records: Mapping[str, ReleaseRecord]) -> set[str]:
     """Return the vehicles that have failed an early stage for their disagreement, if broken sensors
     can explain so few. Others take their places, and a further failure makes all of them count.
     """
@@ -404,7 +408,7 @@ def _suspects(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record]) -> 
     return {node for node, each in against.items() if each.disagreement and not each.is_recalled}
 
 
-def _replaced(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record]) -> set[str]:
+def _replaced(rollout: Rollout, fleet: Fleet, records: Mapping[str, ReleaseRecord]) -> set[str]:
     """Return the vehicles whose places in the stage go to others.
 
     A signal can return, as after charging, and its vehicle then activates the release. So vehicles
@@ -422,7 +426,7 @@ def _replaced(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record]) -> 
     return declining.difference(lacking[size:])
 
 
-def _why_none_takes_part(records: Mapping[str, Record]) -> str:
+def _why_none_takes_part(records: Mapping[str, ReleaseRecord]) -> str:
     for node, record in sorted(records.items()):
         if record.lacks_signal or record.awaits_application:
             return f"none of its vehicles can run it ({node}: {record.why})"
@@ -431,7 +435,7 @@ def _why_none_takes_part(records: Mapping[str, Record]) -> str:
     return "the owners of all its vehicles decline it"
 
 
-def _wait(stage: Stage, fleet: Fleet, needed: int, now: float) -> Step:
+def _wait(stage: RolloutStage, fleet: Fleet, needed: int, now: float) -> RolloutStep:
     rollout, records, num_passed = stage.rollout, stage.records, stage.num_passed
     counts, examples, num_able = Counter[str](), dict[str, str](), 0
     for node in sorted(n for n, own in fleet.items() if rollout.fits(own) and rollout.reaches(n)):
@@ -453,14 +457,14 @@ def _wait(stage: Stage, fleet: Fleet, needed: int, now: float) -> Step:
     )
     if Standing.UNDISCLOSED in counts and num_able < needed and not rollout.is_last_stage:
         others += f"; {UNSTAGE}"
-    return Step(
+    return RolloutStep(
         rollout,
         reason=f"{num_passed}/{num_passed + needed} required passes; {others}",
         is_stalled=num_able < needed or _is_idle(rollout, records, now),
     )
 
 
-def _is_idle(rollout: Rollout, records: Mapping[str, Record], now: float) -> bool:
+def _is_idle(rollout: Rollout, records: Mapping[str, ReleaseRecord], now: float) -> bool:
     moved_at = max([rollout.since, *(record.progress_at for record in records.values())])
     return now - moved_at > STALL_SECONDS
 

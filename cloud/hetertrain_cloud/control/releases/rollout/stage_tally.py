@@ -17,7 +17,7 @@ from hetertrain_core.releases.canary.canary_period import EARLY_ERRORS, EARLY_NO
 from hetertrain_core.releases.canary.disagreement import FAULTY_VEHICLES
 from hetertrain_core.releases.canary.shadow import Paired, Reference
 from hetertrain_core.releases.phrases import reworded
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.release import Judgement, WatchRule
 from hetertrain_core.releases.standing import ReasonCode, Standing
 
@@ -30,11 +30,11 @@ GOOD_SHARE = 0.5
 """A stage can end when this share of its vehicles has passed the release."""
 
 
-class Stage:
+class RolloutStage:
     """The vehicles of a rollout's stages so far."""
 
     def __init__(
-        self, rollout: Rollout, records: Mapping[str, Record], unchecked: set[str]
+        self, rollout: Rollout, records: Mapping[str, ReleaseRecord], unchecked: set[str]
     ) -> None:
         """The ``unchecked`` vehicles keep the release, but their passes end no stage."""
         self.rollout, self.unchecked, rule = rollout, unchecked, rollout.rule
@@ -142,7 +142,7 @@ def are_too_many(num_failed: int, num_tried: int, num_vehicles: int) -> bool:
     return num_failed > WORSE_SHARE_MAX * num_vehicles or evidence > log(FAILURE_ODDS)
 
 
-def is_excused(rule: WatchRule, record: Record) -> bool:
+def is_excused(rule: WatchRule, record: ReleaseRecord) -> bool:
     """Tell whether a stored verdict is a rollback for a miss that two drives can explain.
 
     Agents before 0.7.0 gave such verdicts on a quarter of unchanged models. If these counted as
@@ -155,7 +155,7 @@ def is_excused(rule: WatchRule, record: Record) -> bool:
     return rule.allows(own.value - rule.worse * margin, own.active)
 
 
-def _is_unproven(rule: WatchRule, record: Record) -> bool:
+def _is_unproven(rule: WatchRule, record: ReleaseRecord) -> bool:
     """Tell whether a pass has a comparison that is not finite, or lacks one that it needs."""
     if not record.is_good or record.is_against:
         return False

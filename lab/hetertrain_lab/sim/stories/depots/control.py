@@ -24,15 +24,15 @@ from hetertrain_core.transport import mqtt
 from hetertrain_lab.sim.network import VirtualLink
 from hetertrain_lab.sim.processes import CLOUD_SHAPE, JOB
 from hetertrain_lab.sim.stories.depots.depot import Depot
-from hetertrain_lab.sim.stories.releases.cloud import Cloud
+from hetertrain_lab.sim.stories.releases.cloud import ReleaseCloud
 from hetertrain_lab.sim.world import World
 
 
-class ControlPlane:
+class SimulatedControlPlane:
     """Takes the depots' reports, serves files, and repeats assignments until they are confirmed."""
 
     def __init__(
-        self, fleet: World, depots: Sequence[Depot], releases: Cloud, revoked: set[str]
+        self, fleet: World, depots: Sequence[Depot], releases: ReleaseCloud, revoked: set[str]
     ) -> None:
         self._clock, self._releases, self._revoked = fleet.clock, releases, revoked
         self._depots = {gateway.name: depot for depot in depots for gateway in depot.gateways}

@@ -8,13 +8,13 @@ from dataclasses import replace
 from multiprocessing.connection import Connection
 from typing import cast
 
-from hetertrain_core.identity.check_in import Instructions, ShardJob
+from hetertrain_core.identity.check_in import CellJob, Instructions
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.exchanges.cell_status import HeldAssignments
 from hetertrain_core.protocol.frames import unpack
 from hetertrain_core.protocol.link_events import Outgoing
 from hetertrain_core.protocol.messages import Assignment
-from hetertrain_edge.relay.shard_presence import Shard
+from hetertrain_edge.relay.shard_presence import ParentShard
 from hetertrain_edge.shard_contract import CHECK_IN, INSTRUCTIONS_FILE
 from hetertrain_lab.sim.processes import JOB, GatewayProcess, between
 from hetertrain_lab.sim.scenario import NodePlan
@@ -43,9 +43,7 @@ class Depot:
         )
         self.confirmed: dict[str, int] = {}
         """By vehicle, the newest assignment that the depot has told the cloud it holds."""
-        jobs = [
-            ShardJob(name=job, is_running=True, certificate=None) for job in (JOB, RELEASED_JOB)
-        ]
+        jobs = [CellJob(name=job, is_running=True, certificate=None) for job in (JOB, RELEASED_JOB)]
         told = Instructions(
             is_to_drain=False,
             jobs=jobs,
@@ -107,7 +105,7 @@ class DepotGateway(GatewayProcess):
         super().__init__(depot.fleet, plan)
         self.job, self._depot, self.cell_broker = job, depot, depot.broker
         self.directory = depot.directory / "gateways" / plan.name
-        self.shard = Shard(cast("Connection", depot), is_depot=True)
+        self.shard = ParentShard(cast("Connection", depot), is_depot=True)
 
     def build(self) -> None:
         """Recover the gateway, and let the depot watch what its keeper says."""

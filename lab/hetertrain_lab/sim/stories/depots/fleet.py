@@ -14,7 +14,7 @@ from hetertrain_lab.sim.invariants import Key, ViolationError
 from hetertrain_lab.sim.processes import GatewayProcess
 from hetertrain_lab.sim.scenario import NodePlan, Scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
-from hetertrain_lab.sim.stories.depots.control import ControlPlane
+from hetertrain_lab.sim.stories.depots.control import SimulatedControlPlane
 from hetertrain_lab.sim.stories.depots.depot import Depot
 from hetertrain_lab.sim.stories.depots.story import DepotStory
 from hetertrain_lab.sim.stories.releases.checks import require
@@ -59,7 +59,7 @@ class DepotFleet(SimulatedFleet):
         (folder := self.directory / "releases").mkdir()
         chance = Random(f"depots {self.seed}")  # noqa: S311  # replayed, not secret
         self._story = DepotStory(folder, chance, self.depots, self._wait)
-        self._control = ControlPlane(self, self.depots, self._story.cloud, self._revoked)
+        self._control = SimulatedControlPlane(self, self.depots, self._story.cloud, self._revoked)
         self.counts = self._story.counts
         self.clock.at(0.0, self._trouble)
 

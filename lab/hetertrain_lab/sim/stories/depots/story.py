@@ -18,7 +18,7 @@ from hetertrain_lab.sim.network import VirtualLink
 from hetertrain_lab.sim.processes import CLOUD_SHAPE
 from hetertrain_lab.sim.stories.depots.depot import Depot
 from hetertrain_lab.sim.stories.releases.car import Car
-from hetertrain_lab.sim.stories.releases.cloud import Cloud
+from hetertrain_lab.sim.stories.releases.cloud import ReleaseCloud
 from hetertrain_lab.sim.stories.releases.story import CALM_TICK_SECONDS, Story
 from hetertrain_vehicle.releases.releases import Releases
 
@@ -27,7 +27,7 @@ class DepotCar(Car):
     """A car whose assignments, files and heartbeats pass through a depot's relays."""
 
     def __init__(
-        self, name: str, cloud: Cloud, chance: Random, counts: Counter[str], depot: Depot
+        self, name: str, cloud: ReleaseCloud, chance: Random, counts: Counter[str], depot: Depot
     ) -> None:
         super().__init__(name, cloud, chance, counts)
         self.depot, self._number = depot, 0

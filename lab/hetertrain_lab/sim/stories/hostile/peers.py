@@ -41,8 +41,14 @@ from hetertrain_core.releases.packages.packages import (
     sign_release,
 )
 from hetertrain_lab.sim.stories.hostile.keys import key_of, signer_of
-from hetertrain_lab.sim.stories.hostile.stage import Script, Sent, Side, Stage
-from hetertrain_lab.sim.stories.hostile.values import DIGEST, Case, Plain, example, message_kinds
+from hetertrain_lab.sim.stories.hostile.stage import Script, Sent, Side, Surroundings
+from hetertrain_lab.sim.stories.hostile.values import (
+    DIGEST,
+    HostileCase,
+    Plain,
+    example,
+    message_kinds,
+)
 
 JOB, MEMBER, TASK = "fuel", "car-2", "hetertrain_lab.driving:DrivingTask"
 FLEET, HOLDER, PUBLISHER = "fleet", "holder", "publisher"
@@ -76,12 +82,18 @@ class Peers:
     """Speaks to ``node``, which is a vehicle or, with ``has_cell``, a gateway."""
 
     def __init__(
-        self, stage: Stage, node: str, rng: random.Random, *, is_private: bool, has_cell: bool
+        self,
+        stage: Surroundings,
+        node: str,
+        rng: random.Random,
+        *,
+        is_private: bool,
+        has_cell: bool,
     ) -> None:
         self._stage, self._node, self._rng = stage, node, rng
         self._is_private, self._has_cell = is_private, has_cell
         self._kinds, self._numbers = message_kinds(), count(1)
-        self.case: Case | None = None
+        self.case: HostileCase | None = None
         self._version, self._vector, self._digest = 0, np.zeros(LAYOUT.size, np.float32), ""
         self._run = "run-0"
         self._publishers = name_publishers(
@@ -111,7 +123,7 @@ class Peers:
             yield from self._evaluate()
             yield from (LOOK_SECONDS,) * 3
 
-    def play(self, case: Case) -> Script:
+    def play(self, case: HostileCase) -> Script:
         """Hold the conversation in which a case's subject occurs."""
         self.case = case
         yield from self._conversation(case.subject)()

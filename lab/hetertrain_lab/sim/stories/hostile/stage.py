@@ -21,7 +21,7 @@ from hetertrain_core.protocol.description import ModelDescription
 from hetertrain_core.protocol.frames import Message, unpack
 from hetertrain_core.protocol.link_events import Outgoing
 from hetertrain_core.protocol.messages import TrainCommand, Trained
-from hetertrain_core.storage.writer import Done, Job, Writer, WriterThreads
+from hetertrain_core.storage.writer import DiskJob, Done, Writer, WriterThreads
 from hetertrain_core.transport import mqtt
 from hetertrain_core.transport.pipes.pipe import TrainerEnd, TrainerReady
 from hetertrain_lab.sim.invariants import ViolationError
@@ -45,7 +45,7 @@ Script = Iterator[Sent | float]
 """Frames, and seconds that pass. Each step waits until the node has nothing left to do."""
 
 
-class Stage(Host):
+class Surroundings(Host):
     """What a node finds around itself."""
 
     def __init__(self) -> None:
@@ -140,7 +140,7 @@ class _Mailbox(Mailbox[object]):
 
 
 class _Writer(WriterThreads):
-    def run(self, job: Job) -> None:
+    def run(self, job: DiskJob) -> None:
         done, self._done[job] = job.perform(), None
         self._put(done)
 
@@ -151,7 +151,7 @@ class _Link:
     bytes_up = bytes_down = 0
 
     def __init__(
-        self, stage: Stage, endpoint: mqtt.Endpoint, put: Callable[[mqtt.Event], None]
+        self, stage: Surroundings, endpoint: mqtt.Endpoint, put: Callable[[mqtt.Event], None]
     ) -> None:
         self._stage, self._put = stage, put
         self._side: Side = "south" if endpoint.client_id.endswith("-south") else "north"

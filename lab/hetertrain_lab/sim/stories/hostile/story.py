@@ -33,19 +33,19 @@ from hetertrain_core.protocol.frames import pack
 from hetertrain_edge.service import GatewayService, GatewaySettings
 from hetertrain_edge.shard.check_ins import CheckIns
 from hetertrain_edge.shard.gateway import ShardGatewaySettings
-from hetertrain_edge.shard.gateway_process import GatewayProcess
+from hetertrain_edge.shard.gateway_process import ShardGateway
 from hetertrain_edge.shard.service import ShardService
 from hetertrain_edge.shard.settings import ShardSettings
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.stories.hostile import keys, peers
 from hetertrain_lab.sim.stories.hostile.peers import JOB, LAYOUT, LISTED, LOOK_SECONDS, TASK, Peers
-from hetertrain_lab.sim.stories.hostile.stage import Script, Stage, Trainers
-from hetertrain_lab.sim.stories.hostile.values import Case, Change, Plain, draw_cases
-from hetertrain_lab.sim.stories.hostile.watch import Watch
+from hetertrain_lab.sim.stories.hostile.stage import Script, Surroundings, Trainers
+from hetertrain_lab.sim.stories.hostile.values import HostileCase, Mutation, Plain, draw_cases
+from hetertrain_lab.sim.stories.hostile.watch import FileWatch
 from hetertrain_vehicle.agent import Agent
 from hetertrain_vehicle.queries import answering, reading
 from hetertrain_vehicle.queries.queries import Answered, AnsweringProcess
-from hetertrain_vehicle.releases.assignment import Choice
+from hetertrain_vehicle.releases.assignment import JobChoice
 from hetertrain_vehicle.settings import VehicleSettings
 
 ROLES = ("vehicle", "private vehicle", "gateway", "private gateway", "cell", "enrolment")
@@ -57,7 +57,10 @@ MEMORY_KIB_MAX = 256 << 10
 
 
 def play_story(
-    role: str, seed: int, share: float = 0.0, chosen: Callable[[Case], bool] = lambda _case: True
+    role: str,
+    seed: int,
+    share: float = 0.0,
+    chosen: Callable[[HostileCase], bool] = lambda _case: True,
 ) -> Counter[str]:
     """Send a node a ``share`` of the hostile values for each field (see ``draw_cases``); only
     the ``chosen`` cases. Return the number of cases, and of the node's own messages by kind.
@@ -73,18 +76,18 @@ def play_story(
 
 class _Story:
     def __init__(self, root: Path, role: str, rng: random.Random) -> None:
-        self._role, self._rng, self._stage = role, rng, Stage()
+        self._role, self._rng, self._stage = role, rng, Surroundings()
         self._folder = root / "machine" / "state" / NODE  # Deeper than any hostile path climbs.
-        self._watch = Watch(root, self._folder)
+        self._watch = FileWatch(root, self._folder)
         self._is_private = role.startswith("private")
         has_cell = role.endswith("gateway")
         self._peers = Peers(self._stage, NODE, rng, is_private=self._is_private, has_cell=has_cell)
         self._answers = _honest_answers()
         self._patches = ExitStack()
-        self._case: Case | str = "the start"
+        self._case: HostileCase | str = "the start"
         self._counts: Counter[str] = Counter()
 
-    def play(self, share: float, chosen: Callable[[Case], bool]) -> Counter[str]:
+    def play(self, share: float, chosen: Callable[[HostileCase], bool]) -> Counter[str]:
         run = {"vehicle": self._vehicle, "gateway": self._gateway, "cell": self._cell}.get(
             self._role.removeprefix("private "), self._enrolment
         )
@@ -116,7 +119,7 @@ class _Story:
         if self._watch.faults:
             raise ViolationError(self._watch.faults[0])
 
-    def _each(self, cases: Iterable[Case], play: Callable[[Case], Script]) -> Script:
+    def _each(self, cases: Iterable[HostileCase], play: Callable[[HostileCase], Script]) -> Script:
         for self._case in cases:
             peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
             yield from play(self._case)
@@ -125,7 +128,7 @@ class _Story:
                 raise ViolationError(f"it takes over {MEMORY_KIB_MAX >> 10} MiB of memory")
             self._insist()
 
-    def _converse(self, cases: list[Case]) -> Script:
+    def _converse(self, cases: list[HostileCase]) -> Script:
         yield from self._peers.begin()
         yield from self._peers.evaluate_honestly()
         yield from self._each((case for case in cases if not case.is_last), self._peers.play)
@@ -146,7 +149,7 @@ class _Story:
         given = {"node": NODE, "state_directory": self._folder.parent}
         return given | {name: str(folder / name) for name in files}
 
-    def _vehicle(self, cases: list[Case]) -> None:
+    def _vehicle(self, cases: list[HostileCase]) -> None:
         pin = {"key_holder_fingerprint": keys.fingerprint_of(peers.HOLDER), "max_epsilon": 1000.0}
         settings = VehicleSettings(
             fleet_key=keys.fingerprint_of(peers.FLEET),
@@ -165,13 +168,13 @@ class _Story:
         self._patches.enter_context(patch.object(AnsweringProcess, "start", _answer_at_once))
         self._stage.script = self._converse(cases)
         with self._watch.watching():
-            choice = Choice(settings, silent_logger())
+            choice = JobChoice(settings, silent_logger())
             while not self._stage.is_over:
                 self._work(choice)
         if plan.digest not in json.dumps(settings.privacy_budget().describe()):
             raise ViolationError("it has forgotten what it has spent")
 
-    def _work(self, choice: Choice) -> None:
+    def _work(self, choice: JobChoice) -> None:
         chosen = choice.settings()
         if choice.job is not None and not choice.is_sandboxed and chosen.task != TASK:
             raise ViolationError(f"it runs {chosen.task} outside the sandbox")
@@ -181,7 +184,7 @@ class _Story:
         except (TrainError, LayoutError) as error:
             choice.give_up(str(error))
 
-    def _gateway(self, cases: list[Case]) -> None:
+    def _gateway(self, cases: list[HostileCase]) -> None:
         settings = GatewaySettings(job=JOB, south_host="cell.invalid", **self._credentials())
         self._watch.place_among(("files", "orders"))
         self._patch("hetertrain_edge.relay.cell_assignments.CELL_NODES_MAX", 4)
@@ -219,10 +222,10 @@ class _Story:
             fleet_key=NO_FLEET_KEY,
         )
 
-    def _enrolment(self, cases: list[Case]) -> None:
+    def _enrolment(self, cases: list[HostileCase]) -> None:
         folder = self._folder
 
-        def play(case: Case) -> Script:
+        def play(case: HostileCase) -> Script:
             self._peers.case = case
             with suppress(HetertrainError):
                 self._enrol()
@@ -243,7 +246,7 @@ class _Story:
                     if others := tomllib.loads(text).keys() - {"common", "vehicle", "edge"}:
                         raise ViolationError(f"its settings have the section {others.pop()!r}")
 
-    def _cell(self, cases: list[Case]) -> None:
+    def _cell(self, cases: list[HostileCase]) -> None:
         threads: list[CheckIns] = []
 
         def start_gateway(_process: object, given: dict[str, Any], _now: float) -> None:
@@ -254,7 +257,7 @@ class _Story:
             threads[0]._attempt()
             yield LOOK_SECONDS
 
-        def play(case: Case) -> Script:
+        def play(case: HostileCase) -> Script:
             if case.subject == "Instructions":
                 self._peers.case = case
                 yield from check_in()
@@ -268,7 +271,7 @@ class _Story:
             yield from self._each(cases, play)
             self._case = "a flood of names"
             for _ in range(12):
-                self._peers.case = Case("Instructions", ("jobs",), Change.MANY)
+                self._peers.case = HostileCase("Instructions", ("jobs",), Mutation.MANY)
                 yield from check_in()
 
         self._serve_http()
@@ -276,7 +279,7 @@ class _Story:
         self._watch.place_among(("gateways", "certificates"))
         self._patch("hetertrain_edge.shard.service.Mosquitto", MagicMock())
         self._patches.enter_context(patch.object(CheckIns, "start", partialmethod(_note, threads)))
-        self._patches.enter_context(patch.object(GatewayProcess, "start", start_gateway))
+        self._patches.enter_context(patch.object(ShardGateway, "start", start_gateway))
         given: dict[str, Any] = {"control_url": URL, "advertised_host": "cell.invalid"}
         settings = ShardSettings(node=NODE, state_directory=self._folder.parent, **given)
         self._stage.script = script()

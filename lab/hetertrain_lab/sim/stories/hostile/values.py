@@ -50,7 +50,7 @@ _SCALARS: dict[type, tuple[Plain, ...]] = {
 }
 
 
-class Change(Enum):
+class Mutation(Enum):
     """Hostile values that are made of the honest one."""
 
     CUT = "its first half"
@@ -61,7 +61,7 @@ class Change(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
+class HostileCase:
     """One hostile value, at one place of a message or another document."""
 
     subject: str
@@ -69,7 +69,7 @@ class Case:
     value: Plain
 
     def __str__(self) -> str:
-        shown = self.value.value if isinstance(self.value, Change) else repr(self.value)[:80]
+        shown = self.value.value if isinstance(self.value, Mutation) else repr(self.value)[:80]
         return f"{'.'.join(map(str, (self.subject, *self.place)))} = {shown}"
 
     @property
@@ -92,22 +92,22 @@ class Case:
 
 
 def _made(value: Plain, honest: Plain, rng: random.Random) -> Plain:
-    if not isinstance(value, Change):
+    if not isinstance(value, Mutation):
         return value
-    is_bytes = value in (Change.CUT, Change.FLIPPED)
+    is_bytes = value in (Mutation.CUT, Mutation.FLIPPED)
     fits = isinstance(honest, bytes if is_bytes else list | dict)
     if not (fits and honest):
         return honest
-    if value is Change.CUT:
+    if value is Mutation.CUT:
         return honest[: len(honest) // 2]
-    if value is Change.FLIPPED:
+    if value is Mutation.FLIPPED:
         flipped = bytearray(honest)
         flipped[rng.randrange(len(flipped))] ^= 1 << rng.randrange(8)
         return bytes(flipped)
-    if value is Change.RENAMED:
+    if value is Mutation.RENAMED:
         return {OWNERS_FILE: next(iter(honest.values()))}
     numbers = count(rng.getrandbits(30))
-    copies = range(32 if value is Change.MANY else 2000)
+    copies = range(32 if value is Mutation.MANY else 2000)
     if isinstance(honest, list):
         return [_renamed(honest[0], next(numbers)) for _ in copies]
     key, item = next(iter(honest.items()))
@@ -199,16 +199,16 @@ def hostile_values(honest: Plain, root: Path) -> tuple[Plain, ...]:
         int: _INTEGERS,
         float: _FLOATS,
         str: (*_TEXTS, str(root / "secret.txt"), f"{root}/site/{CANARY}/__init__.py:Task"),
-        bytes: (b"", b"\xff" * 100, bytes(70_000), Change.CUT, Change.FLIPPED),
-        list: ([], Change.MANY, Change.THOUSANDS),
-        dict: ({}, Change.MANY, Change.THOUSANDS, Change.RENAMED),
+        bytes: (b"", b"\xff" * 100, bytes(70_000), Mutation.CUT, Mutation.FLIPPED),
+        list: ([], Mutation.MANY, Mutation.THOUSANDS),
+        dict: ({}, Mutation.MANY, Mutation.THOUSANDS, Mutation.RENAMED),
     }
     return by_type.get(type(honest), _TEXTS)
 
 
 def draw_cases(
     documents: Mapping[str, Plain], root: Path, rng: random.Random, share: float
-) -> list[Case]:
+) -> list[HostileCase]:
     """Return cases for every place of every document, in the order in which to send them.
 
     Each place gets this ``share`` of its hostile values, rounded up. A text always gets the path of
@@ -220,7 +220,8 @@ def draw_cases(
             values = (*hostile_values(honest, root), rng.choice(_WRONG_TYPES))
             chosen = rng.sample(values, math.ceil(share * len(values)))
             cases += [
-                Case(subject, place, v) for v in chosen + [OWNERS_FILE] * isinstance(honest, str)
+                HostileCase(subject, place, v)
+                for v in chosen + [OWNERS_FILE] * isinstance(honest, str)
             ]
     rng.shuffle(cases)
     return sorted(cases, key=lambda case: case.is_last)

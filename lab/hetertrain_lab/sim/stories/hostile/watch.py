@@ -30,7 +30,7 @@ _WRITES = os.O_WRONLY | os.O_RDWR
 _watching = threading.local()
 
 
-class Watch:
+class FileWatch:
     """The files below ``root``, of which the node owns ``folder``, apart from the owner's there."""
 
     def __init__(self, root: Path, folder: Path) -> None:

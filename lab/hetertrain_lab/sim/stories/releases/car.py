@@ -20,7 +20,7 @@ from hetertrain_core.releases.canary.canary_period import UNDEFINED_MIN
 from hetertrain_core.releases.files.downloads import Downloads
 from hetertrain_core.releases.fit import FILE
 from hetertrain_core.releases.release import SHADOW
-from hetertrain_lab.sim.stories.releases.cloud import JOB, Cloud
+from hetertrain_lab.sim.stories.releases.cloud import JOB, ReleaseCloud
 from hetertrain_lab.sim.stories.releases.disk import Disk, PowerCut
 from hetertrain_vehicle.releases.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
@@ -34,7 +34,9 @@ and a dying one ends the program after two good reports."""
 class Car:
     """One vehicle."""
 
-    def __init__(self, name: str, cloud: Cloud, chance: Random, counts: Counter[str]) -> None:
+    def __init__(
+        self, name: str, cloud: ReleaseCloud, chance: Random, counts: Counter[str]
+    ) -> None:
         self.name, self._cloud, self._chance, self._counts = name, cloud, chance, counts
         self._settings = VehicleSettings(
             node=name, state_directory=cloud.folder.parent, fleet_key=cloud.fleet_key

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hetertrain_cloud.control.releases.rollout.rollout import Step
+from hetertrain_cloud.control.releases.rollout.rollout import RolloutStep
 from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_core.releases.standing import Standing
 from hetertrain_lab.sim.stories.releases.car import Car
-from hetertrain_lab.sim.stories.releases.cloud import Cloud
+from hetertrain_lab.sim.stories.releases.cloud import ReleaseCloud
 
 FOLDERS_MAX = 4
 
@@ -22,7 +22,7 @@ def require(holds: object, invariant: str, where: str) -> None:
 class CarWatch:
     """Follows one vehicle."""
 
-    def __init__(self, car: Car, cloud: Cloud) -> None:
+    def __init__(self, car: Car, cloud: ReleaseCloud) -> None:
         self.car, self._cloud = car, cloud
         self.unfit: set[str] = set()
         """Releases whose labels the vehicle has lost at some time."""
@@ -99,7 +99,7 @@ class CarWatch:
             require(is_newest, "a car gets the newest model that works in it", car.name)
 
 
-def check_cloud(cloud: Cloud, steps: Sequence[Step]) -> None:
+def check_cloud(cloud: ReleaseCloud, steps: Sequence[RolloutStep]) -> None:
     """Compare the cloud's decisions with the verdicts that have reached it."""
     for step in steps:
         rollout = step.rollout

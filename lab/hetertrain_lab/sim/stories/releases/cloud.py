@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain_cloud.control.releases.rollout import assigned_releases
 from hetertrain_cloud.control.releases.rollout import rollout as machine
-from hetertrain_cloud.control.releases.rollout.rollout import Step
+from hetertrain_cloud.control.releases.rollout.rollout import RolloutStep
 from hetertrain_cloud.control.releases.rollout.rollout_state import Labels, Rollout
 from hetertrain_cloud.decisions.lifecycle import OFFERED, Phase
 from hetertrain_core.protocol.frames import pack
@@ -24,7 +24,7 @@ from hetertrain_core.releases.packages.packages import (
     public_bytes,
     sign_release,
 )
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.release import Manifest, ReleaseFile
 
 JOB = "driving"
@@ -32,12 +32,12 @@ WATCH, REPORTS = "error <= 0.2 for 100s", 2
 
 
 @dataclass(slots=True)
-class Stored:
+class CloudBackup:
     """What a backup holds."""
 
     rollouts: dict[str, Rollout] = field(default_factory=dict)
     """By digest, the newest first."""
-    records: dict[str, dict[str, Record]] = field(default_factory=lambda: defaultdict(dict))
+    records: dict[str, dict[str, ReleaseRecord]] = field(default_factory=lambda: defaultdict(dict))
     """By vehicle and digest."""
     files: dict[str, set[str]] = field(default_factory=dict)
     told: dict[str, dict[str, bool]] = field(default_factory=lambda: defaultdict(dict))
@@ -45,7 +45,7 @@ class Stored:
 
 
 @dataclass(frozen=True, slots=True)
-class Model:
+class TrueModel:
     """The truth about a release."""
 
     kind: str
@@ -55,7 +55,7 @@ class Model:
     classes: tuple[str, ...] = ()
 
 
-class Cloud:
+class ReleaseCloud:
     """Drives the rollout's state machine."""
 
     def __init__(self, folder: Path, chance: Random) -> None:
@@ -65,9 +65,9 @@ class Cloud:
         self.fleet_key = digest_of(public_bytes(self._key))
         self._publishers = name_publishers(1, {"lab": public_bytes(self._key)}, self._key)
         self._graph, self._frozen = chance.randbytes(200), chance.randbytes(600)
-        self.stored = Stored()
+        self.stored = CloudBackup()
         self.fleet: dict[str, Labels] = {}
-        self.models: dict[str, Model] = {}
+        self.models: dict[str, TrueModel] = {}
         self.withdrawn: set[str] = set()
         """All that were ever taken back, whatever a restore has undone."""
         self.unpromoted: set[str] = set()
@@ -123,7 +123,9 @@ class Cloud:
             frame = pack(replace(sign(is_shadow=True), packed=tuple(packed)))
             rollout = replace(rollout, state=Phase.SHADOW, frame=b"", shadow_frame=frame)
             self.unpromoted.add(digest)
-        self.models[digest] = Model(kind, serial, labels, files | {"manifest.json": text}, classes)
+        self.models[digest] = TrueModel(
+            kind, serial, labels, files | {"manifest.json": text}, classes
+        )
         stored = self.stored
         stored.rollouts = {digest: machine.fill_stage(rollout, self.fleet)} | stored.rollouts
         stored.files[digest] = {way for _, _, way in packed}
@@ -170,11 +172,11 @@ class Cloud:
                 told = stored.told[said.release]
                 told[node] = told.get(node, True) and said.is_good
 
-    def records_of(self, digest: str) -> dict[str, Record]:
+    def records_of(self, digest: str) -> dict[str, ReleaseRecord]:
         """Return a release's records by vehicle."""
         return {node: own[digest] for node, own in self.stored.records.items() if digest in own}
 
-    def advance(self, now: float) -> list[Step]:
+    def advance(self, now: float) -> list[RolloutStep]:
         """Let each rollout take its step."""
         rollouts = self.stored.rollouts
         steps = [

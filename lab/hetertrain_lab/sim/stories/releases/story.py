@@ -12,7 +12,7 @@ from hetertrain_core.releases.standing import Standing
 from hetertrain_lab.sim.simulator import memory_directory
 from hetertrain_lab.sim.stories.releases.car import KINDS, Car
 from hetertrain_lab.sim.stories.releases.checks import CarWatch, check_cloud, require
-from hetertrain_lab.sim.stories.releases.cloud import Cloud
+from hetertrain_lab.sim.stories.releases.cloud import ReleaseCloud
 
 TICK_SECONDS = 20.0
 TROUBLED_TICKS, CALM_TICKS = 120, 30
@@ -47,7 +47,7 @@ class Story:
     def __init__(self, folder: Path, chance: Random) -> None:
         self._chance, self._now = chance, 0.0
         self.counts: Counter[str] = Counter()
-        self.cloud = Cloud(folder / "cloud", chance)
+        self.cloud = ReleaseCloud(folder / "cloud", chance)
         self._backup = deepcopy(self.cloud.stored)
         self._watches: list[CarWatch] = []
         self._rates: dict[str, float] = {}

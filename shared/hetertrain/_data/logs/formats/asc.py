@@ -17,7 +17,7 @@ from can import Message
 
 from hetertrain._data.logs.formats.can_frames import HEAD_LINES, Messages, decode_file
 from hetertrain._data.logs.formats.text_lines import CUT, lines_of
-from hetertrain._data.logs.log import Log, Selection
+from hetertrain._data.logs.log import Log, SignalSelection
 from hetertrain_core.base.errors import LogError
 
 _BASE = re.compile(r"\s*base\s+(hex|dec)(?:\s+timestamps\s+(\w+))?", re.IGNORECASE)
@@ -40,7 +40,7 @@ _RISING_TIMES_MIN = 8
 """Intervals do not rise this often in a row by chance."""
 
 
-def read(path: Path, selection: Selection) -> Log:
+def read(path: Path, selection: SignalSelection) -> Log:
     """Decode the complete frames."""
     return replace(decode_file(frames, path, selection), clock_start=_date(path))
 

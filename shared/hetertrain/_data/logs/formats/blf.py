@@ -16,7 +16,7 @@ from pathlib import Path
 from can.io import BLFReader
 
 from hetertrain._data.logs.formats.can_frames import Messages, decode_file
-from hetertrain._data.logs.log import Log, Selection, check_expansion, without_padding
+from hetertrain._data.logs.log import Log, SignalSelection, check_expansion, without_padding
 from hetertrain_core.base.errors import LogError
 
 _DATE = struct.Struct("<40x2H2x5H")
@@ -27,7 +27,7 @@ _EMPTY_OBJECT = re.compile(rb"LOBJ.{4}\0{4}", re.DOTALL)
 """python-can would never get past it."""
 
 
-def read(path: Path, selection: Selection) -> Log:
+def read(path: Path, selection: SignalSelection) -> Log:
     """Decode the complete frames, also those of a last container that is cut."""
     return replace(decode_file(frames, path, selection), clock_start=_date(path))
 

@@ -11,7 +11,7 @@ import can
 
 from hetertrain._data.logs.formats.can_signals import decode_messages
 from hetertrain._data.logs.formats.text_lines import CUT, lines_of
-from hetertrain._data.logs.log import Log, Selection
+from hetertrain._data.logs.log import Log, SignalSelection
 from hetertrain._data.signals.can import bus_name
 from hetertrain_core.base.errors import LogError
 
@@ -23,7 +23,7 @@ Parser = Callable[[Path, set[str]], Messages]
 """Yields a file's frames, and adds what it assumes to the set."""
 
 
-def decode_file(parse: Parser, path: Path, selection: Selection) -> Log:
+def decode_file(parse: Parser, path: Path, selection: SignalSelection) -> Log:
     """Decode the frames that a parser finds, and report what it assumed."""
     assumptions: set[str] = set()
     log = decode_messages(parse(path, assumptions), selection)

@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain._data.logs.log import NEEDS_DBC, Log, Samples, Selection, Signal, check_size
+from hetertrain._data.logs.log import NEEDS_DBC, Log, Samples, Signal, SignalSelection, check_size
 from hetertrain._data.signals.can import EXTENDED, CanMessage, CanSignal, bus_name, load_catalog
 from hetertrain_core.base.errors import LogError
 from hetertrain_core.protocol.signals.names import Origin
 
 
-class Frames(NamedTuple):
+class CanFrames(NamedTuple):
     """The frames of one identifier on one bus."""
 
     times: Samples
@@ -29,12 +29,12 @@ class Frames(NamedTuple):
 class Decoder:
     """Collects a file's frames by message, and decodes the selected signals."""
 
-    def __init__(self, selection: Selection) -> None:
+    def __init__(self, selection: SignalSelection) -> None:
         self._selection = selection
         self._catalogs = [(path.stem, load_catalog(path)) for path in selection.dbc]
-        self._found: dict[Origin, tuple[CanMessage, list[Frames]]] = {}
+        self._found: dict[Origin, tuple[CanMessage, list[CanFrames]]] = {}
 
-    def lists_for(self, bus: str, identifier: int) -> list[list[Frames]]:
+    def lists_for(self, bus: str, identifier: int) -> list[list[CanFrames]]:
         """Note that an identifier occurs; return the lists that its frames must be added to."""
         lists = []
         for name, catalog in self._catalogs:
@@ -68,7 +68,7 @@ class Decoder:
         return Log(signals, skipped_rows, num_invalid, faults, warnings=faults)
 
 
-def decode_messages(messages: Iterable[Any], selection: Selection) -> Log:
+def decode_messages(messages: Iterable[Any], selection: SignalSelection) -> Log:
     """Decode python-can's messages; None stands for a damaged one.
 
     Raises:
@@ -102,24 +102,24 @@ def decode_messages(messages: Iterable[Any], selection: Selection) -> Log:
     return decoder.log(num_skipped)
 
 
-def _padded(times: Any, rows: Any, lengths: Any, data: bytearray) -> Frames:
+def _padded(times: Any, rows: Any, lengths: Any, data: bytearray) -> CanFrames:
     sizes = np.asarray(lengths)
     padded = np.zeros((len(sizes), sizes.max()), np.uint8)
     padded[np.arange(padded.shape[1]) < sizes[:, None]] = np.frombuffer(data, np.uint8)
-    return Frames(np.asarray(times), np.asarray(rows), padded, sizes)
+    return CanFrames(np.asarray(times), np.asarray(rows), padded, sizes)
 
 
-def _joined(parts: list[Frames]) -> Frames:
+def _joined(parts: list[CanFrames]) -> CanFrames:
     if len(parts) == 1:
         return parts[0]
     width = max(part.data.shape[1] for part in parts)
     wide = (p._replace(data=np.pad(p.data, ((0, 0), (0, width - p.data.shape[1])))) for p in parts)
     columns = [np.concatenate(each) for each in zip(*wide, strict=True)]
     order = np.argsort(columns[1])
-    return Frames(*(each[order] for each in columns))
+    return CanFrames(*(each[order] for each in columns))
 
 
-def _samples(signal: CanSignal, frames: Frames, is_short: NDArray[np.bool_]) -> dict[str, Any]:
+def _samples(signal: CanSignal, frames: CanFrames, is_short: NDArray[np.bool_]) -> dict[str, Any]:
     raw, fits = _raw(signal, frames)
     is_sent = np.ones(len(raw), bool)
     for multiplexer, values in signal.multiplexers:
@@ -135,7 +135,7 @@ def _samples(signal: CanSignal, frames: Frames, is_short: NDArray[np.bool_]) -> 
     return {"times": times, "values": scaled, "rows": rows}
 
 
-def _raw(signal: CanSignal, frames: Frames) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+def _raw(signal: CanSignal, frames: CanFrames) -> tuple[NDArray[Any], NDArray[np.bool_]]:
     """Return a signal's unscaled values, and which frames are long enough for it."""
     length, is_little, start, end = signal.length, signal.is_little, signal.start, signal.end
     bits = np.zeros(len(frames.times), np.uint64)

@@ -15,7 +15,7 @@ from can import Message
 
 from hetertrain._data.logs.formats.can_frames import HEAD_LINES, Messages, decode_file
 from hetertrain._data.logs.formats.text_lines import CUT, lines_of
-from hetertrain._data.logs.log import NO_TIME_ZONE, Log, Selection
+from hetertrain._data.logs.log import NO_TIME_ZONE, Log, SignalSelection
 from hetertrain_core.base.errors import LogError
 
 _TIME = r"\( *((?:\d{4}-\d\d-\d\d \d\d:\d\d:)?\d+\.\d+)\)\s+"
@@ -31,7 +31,7 @@ _COLOUR = re.compile(r"\x1b\[[\d;]*m")
 _ERROR_FLAG = 1 << 29
 
 
-def read(path: Path, selection: Selection) -> Log:
+def read(path: Path, selection: SignalSelection) -> Log:
     """Decode the complete frames, also one that was appended to a cut line."""
     return decode_file(frames, path, selection)
 

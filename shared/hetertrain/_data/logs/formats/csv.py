@@ -28,15 +28,15 @@ from hetertrain._data.csv_file.cells import (
     POINT_NUMBER,
     split_quantity,
 )
-from hetertrain._data.csv_file.content import Content, PlainFile
+from hetertrain._data.csv_file.content import FileText, PlainFile
 from hetertrain._data.csv_file.numbers import POINTED, AmbiguousNumberError, mark_of, marks_shown
 from hetertrain._data.csv_file.sections import join_sections
 from hetertrain._data.csv_file.survey import without
-from hetertrain._data.logs.log import BYTES_MAX, Log, Selection, check_size
+from hetertrain._data.logs.log import BYTES_MAX, Log, SignalSelection, check_size
 from hetertrain._data.logs.tabular.dates import with_leading_zeros
 from hetertrain._data.logs.tabular.table_columns import (
     Column,
-    Numbers,
+    NumericColumn,
     Texts,
     from_arrow,
     number_in,
@@ -54,7 +54,7 @@ _SUFFIX = re.compile(r"(?<=\d) ?[^\W\deE].*")
 _BATCH_ROWS = 4096
 
 
-def read(path: Path, selection: Selection) -> Log:
+def read(path: Path, selection: SignalSelection) -> Log:
     """Read the selected columns. Units stand in the header, in a row beside it, or in the cells."""
     options = selection.table
     open_file = partial(
@@ -80,7 +80,7 @@ def read(path: Path, selection: Selection) -> Log:
     return replace(log, skipped_rows=log.skipped_rows + joined[1])
 
 
-def _with_header(file: CsvFile) -> Content:
+def _with_header(file: CsvFile) -> FileText:
     """Number the columns of a file whose first row is data."""
     header = file.separator.join(f"column{n + 1}" for n in range(len(file.columns)))
     rows = file.content.open().read().splitlines(keepends=True)[file.header_line - 1 :]
@@ -90,13 +90,13 @@ def _with_header(file: CsvFile) -> Content:
             "it has no header, and its rows differ in length, as they do with decimal commas: "
             "write its numbers with decimal points"
         )
-    return Content(b"".join([f"{header}\n".encode(), *rows]), "utf-8-sig", False)
+    return FileText(b"".join([f"{header}\n".encode(), *rows]), "utf-8-sig", False)
 
 
 class _Table:
     """A file whose layout has been found from its first rows."""
 
-    def __init__(self, path: Path, file: CsvFile, selection: Selection) -> None:
+    def __init__(self, path: Path, file: CsvFile, selection: SignalSelection) -> None:
         self._file, self._decimal = file, selection.table.decimal
         below = file.rows_below_header
         self._after = below[-1][0] if below else file.header_line
@@ -260,11 +260,11 @@ def _is_number(cell: str) -> bool:
 
 
 @contextmanager
-def _arrow_stream(content: Content | PlainFile, part: range) -> Iterator[Any]:
+def _arrow_stream(content: FileText | PlainFile, part: range) -> Iterator[Any]:
     """Give pyarrow a stream of its own kind, which its threads read without calling Python."""
     import pyarrow as pa
 
-    if isinstance(content, Content):
+    if isinstance(content, FileText):
         yield pa.py_buffer(memoryview(content.utf8)[part.start : part.stop])
         return
     with pa.OSFile(os.fsencode(content.path)) as file:
@@ -274,7 +274,7 @@ def _arrow_stream(content: Content | PlainFile, part: range) -> Iterator[Any]:
 
 def _is_suspect(time: Column) -> bool:
     """Tell whether a row may be empty, a repeated header, or appended to a cut time."""
-    if not isinstance(time, Numbers):
+    if not isinstance(time, NumericColumn):
         return any(not cell[:1].isdigit() for cell in time.distinct[:-1])
     times = time.values
     falls = np.flatnonzero(times[2:] < times[1:-1]) + 1

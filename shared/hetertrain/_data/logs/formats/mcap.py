@@ -15,11 +15,11 @@ from mcap.records import Channel, Schema
 
 from hetertrain._data.logs.formats.mcap_records import MESSAGE, blocks, decoder_of, stream_of
 from hetertrain._data.logs.formats.mcap_topics import Subscriber, Topic
-from hetertrain._data.logs.log import Log, Selection, check_size
+from hetertrain._data.logs.log import Log, SignalSelection, check_size
 from hetertrain_core.base.errors import LogError
 
 
-def read(path: Path, selection: Selection) -> Log:
+def read(path: Path, selection: SignalSelection) -> Log:
     """Decode the complete messages. A cut chunk counts as one skipped row."""
     schemas: dict[int, Schema] = {}
     channels: dict[int, Subscriber | None] = {}

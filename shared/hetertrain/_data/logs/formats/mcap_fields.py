@@ -21,7 +21,7 @@ Steps = tuple[str | int, ...]
 Label = tuple[Steps, str | tuple[str, ...]]
 
 
-class Field(NamedTuple):
+class MessageField(NamedTuple):
     """A place in a message."""
 
     name: str = ""
@@ -42,25 +42,25 @@ def child(value: Any, step: Any) -> Any:
     return getattr(value, step)
 
 
-def fields(value: Any, place: Field, names: Sequence[str] = ()) -> Iterator[Field]:
+def fields(value: Any, place: MessageField, names: Sequence[str] = ()) -> Iterator[MessageField]:
     """Yield the place of each number. ``names`` label the entries of arrays of their length."""
     name, indexed, steps = place
     if type(value) in NUMBERS:
-        yield place if steps else Field("value", "value")
+        yield place if steps else MessageField("value", "value")
     if len(steps) >= DEPTH_MAX or isinstance(value, (*NUMBERS, str, bytes)):
         return
     if not isinstance(value, Sequence):
         children, dot = _children(value), "." * bool(name)
         names = next((children[key] for key in _NAME_LISTS if _is_names(children.get(key))), names)
         for key, each in children.items():
-            inner = Field(f"{name}{dot}{key}", f"{indexed}{dot}{key}", (*steps, key))
+            inner = MessageField(f"{name}{dot}{key}", f"{indexed}{dot}{key}", (*steps, key))
             yield from fields(each, inner, names)
     elif len(value) <= ELEMENTS_MAX:
         is_parallel = len(names) == len(value)
         own = list(names if is_parallel else map(_entry_name, value))
         for index, (each, label) in enumerate(zip(value, own, strict=True)):
             entry = label if label and own.count(label) == 1 else index
-            inner = Field(f"{name}[{entry}]", f"{indexed}[{index}]", (*steps, index))
+            inner = MessageField(f"{name}[{entry}]", f"{indexed}[{index}]", (*steps, index))
             yield from fields(each, inner, () if is_parallel else names)
 
 

@@ -13,8 +13,8 @@ import numpy as np
 
 from hetertrain._data.logs.formats.mcap_fields import (
     NUMBERS,
-    Field,
     Label,
+    MessageField,
     Steps,
     child,
     fields,
@@ -22,7 +22,7 @@ from hetertrain._data.logs.formats.mcap_fields import (
     source_of,
 )
 from hetertrain._data.logs.formats.mcap_stamps import StampedSignal, capture_times, stamp_of
-from hetertrain._data.logs.log import Selection, Signal
+from hetertrain._data.logs.log import Signal, SignalSelection
 from hetertrain_core.base.text import printable
 
 FIELDS_MAX, SOURCES_MAX = 10_000, 256
@@ -37,7 +37,7 @@ Source = tuple[int, str]
 class Topic:
     """The fields of one topic, and the samples of the selected ones."""
 
-    def __init__(self, name: str, selection: Selection) -> None:
+    def __init__(self, name: str, selection: SignalSelection) -> None:
         self.name, self.selection = name, selection
         names = {each.removeprefix(f"{name}.") for each in selection.names or ()}
         self.wanted = {each for each in names if not each.startswith("/")}
@@ -53,7 +53,7 @@ class Topic:
         self._sources: dict[Source, int] = {}
         self._turn_rows, self._turn_sources = array("q"), array("q")
 
-    def columns_for(self, field: Field) -> Iterator[Column]:
+    def columns_for(self, field: MessageField) -> Iterator[Column]:
         """Note that a field occurs; yield the columns that its samples must be added to."""
         for name in dict.fromkeys((field.name, field.indexed_name)):
             if name in self.columns or len(self.columns) < FIELDS_MAX:
@@ -174,7 +174,7 @@ class _Layout:
         is_dict = type(message) is dict
         if self._seen and self._missing and is_dict and self._roots.isdisjoint(message):
             return
-        for field in fields(message, Field()):
+        for field in fields(message, MessageField()):
             if field.steps not in self._seen and len(self._seen) < FIELDS_MAX:
                 self._seen.add(field.steps)
                 self._missing -= {field.name, field.indexed_name}

@@ -16,14 +16,14 @@ import numpy as np
 from asammdf import MDF
 
 from hetertrain._data.logs import cache_files
-from hetertrain._data.logs.formats.can_signals import Decoder, Frames
+from hetertrain._data.logs.formats.can_signals import CanFrames, Decoder
 from hetertrain._data.logs.formats.mdf_values import choices_of, unit_of, values_of
 from hetertrain._data.logs.log import (
     NEEDS_DBC,
     NO_TIME_ZONE,
     Log,
-    Selection,
     Signal,
+    SignalSelection,
     check_size,
     without_padding,
 )
@@ -37,7 +37,7 @@ _UNFINISHED_BLOCKS = 0b10100
 """The flags of a last data block, or list of them, that has to be measured."""
 
 
-def read(path: Path, selection: Selection) -> Log:
+def read(path: Path, selection: SignalSelection) -> Log:
     """Decode the complete records, also of a file that is not finalised."""
     with _loaded(path) as mdf:
         return _read(mdf, selection, _cut_records(mdf))
@@ -53,7 +53,7 @@ def frames(path: Path, _assumptions: set[str]) -> Iterator[Any]:
     yield from [None] * num_cut
 
 
-def _messages(keys: Any, found: Frames) -> Iterator[Any]:
+def _messages(keys: Any, found: CanFrames) -> Iterator[Any]:
     from can import Message
 
     for key, time, _, data, length in zip(map(int, keys), *found, strict=True):
@@ -131,7 +131,7 @@ def _groups(mdf: Any) -> tuple[list[int], list[int]]:
     return plain, buses
 
 
-def _read(mdf: Any, selection: Selection, num_cut: int) -> Log:
+def _read(mdf: Any, selection: SignalSelection, num_cut: int) -> Log:
     plain, buses = _groups(mdf)
     signals = _channels(mdf, plain, selection)
     num_invalid = sum(int(np.count_nonzero(np.isnan(each.values))) for each in signals)
@@ -147,7 +147,7 @@ def _read(mdf: Any, selection: Selection, num_cut: int) -> Log:
     )
 
 
-def _channels(mdf: Any, numbers: list[int], selection: Selection) -> list[Signal]:
+def _channels(mdf: Any, numbers: list[int], selection: SignalSelection) -> list[Signal]:
     names = {n: getattr(mdf.groups[n].channel_group, "acq_name", "") for n in numbers}
     counts, signals, wanted = Counter(names.values()), [], []
     for number, name in names.items():
@@ -196,7 +196,7 @@ def _start(mdf: Any) -> tuple[float, tuple[str, ...]]:
         return 0.0, ("Its header has no valid date, so times count from its start.",)
 
 
-def _bus_frames(mdf: Any, number: int) -> tuple[Any, Frames]:
+def _bus_frames(mdf: Any, number: int) -> tuple[Any, CanFrames]:
     """Return each frame's bus and identifier as one number, and the frames of a group."""
     found = mdf.get(_FRAME, group=number)
     fields = {name.rpartition(".")[2]: found.samples[name] for name in found.samples.dtype.names}
@@ -208,10 +208,10 @@ def _bus_frames(mdf: Any, number: int) -> tuple[Any, Frames]:
     keys = fields["ID"].astype(np.int64) & (EXTENDED | 0x1FFFFFFF)
     keys |= np.where(fields.get("IDE", 0), EXTENDED, 0)
     keys |= np.asarray(fields.get("BusChannel", 1), np.int64) << 32
-    return keys, Frames(times, np.arange(len(times)), data, lengths)
+    return keys, CanFrames(times, np.arange(len(times)), data, lengths)
 
 
-def _frames(mdf: Any, numbers: list[int], selection: Selection) -> Log:
+def _frames(mdf: Any, numbers: list[int], selection: SignalSelection) -> Log:
     decoder = Decoder(selection)
     for number in numbers:
         keys, (times, _, data, lengths) = _bus_frames(mdf, number)
@@ -221,5 +221,5 @@ def _frames(mdf: Any, numbers: list[int], selection: Selection) -> Log:
             for each in decoder.lists_for(f"CAN{bus}", identifier):
                 # Between groups, only time tells the order.
                 places = rows if len(numbers) == 1 else (times[rows] * 1e6).astype(np.int64)
-                each.append(Frames(times[rows], places, data[rows], lengths[rows]))
+                each.append(CanFrames(times[rows], places, data[rows], lengths[rows]))
     return decoder.log()

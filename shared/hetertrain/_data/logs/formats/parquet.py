@@ -11,15 +11,15 @@ import pyarrow as pa
 from pyarrow import parquet
 
 from hetertrain._data.csv_file.body import SAMPLE_ROWS
-from hetertrain._data.logs.log import Log, Selection, check_size
-from hetertrain._data.logs.tabular.table_columns import Column, Numbers, as_texts, from_arrow
+from hetertrain._data.logs.log import Log, SignalSelection, check_size
+from hetertrain._data.logs.tabular.table_columns import Column, NumericColumn, as_texts, from_arrow
 from hetertrain._data.logs.tabular.table_head import Head
 from hetertrain._data.logs.tabular.table_options import PER_SECOND
 from hetertrain._data.logs.tabular.tabular import Layout
 from hetertrain_core.base.errors import LogError
 
 
-def read(path: Path, selection: Selection) -> Log:
+def read(path: Path, selection: SignalSelection) -> Log:
     """Read the selected columns. A field's metadata may state its ``unit``."""
     try:
         file = parquet.ParquetFile(path)
@@ -31,7 +31,7 @@ def read(path: Path, selection: Selection) -> Log:
         return _read(path, file, selection)
 
 
-def _read(path: Path, file: parquet.ParquetFile, selection: Selection) -> Log:
+def _read(path: Path, file: parquet.ParquetFile, selection: SignalSelection) -> Log:
     metadata, fields = file.metadata, list(file.schema_arrow)
     names, kinds = [field.name for field in fields], [field.type for field in fields]
     floats = {index for index, kind in enumerate(kinds) if pa.types.is_floating(kind)}
@@ -64,7 +64,7 @@ def _read(path: Path, file: parquet.ParquetFile, selection: Selection) -> Log:
 def _column(column: Any, is_label: bool, is_finite: bool) -> Column:
     found = from_arrow(column, may_be_infinite=not is_finite)
     is_number = is_label and pa.types.is_integer(column.type)
-    if is_number and isinstance(found, Numbers) and (np.abs(found.values) >= 2**53).any():
+    if is_number and isinstance(found, NumericColumn) and (np.abs(found.values) >= 2**53).any():
         return from_arrow(column.cast(pa.string()))  # As floats, long identifiers would merge.
     return found
 
@@ -87,7 +87,7 @@ def _sample(file: parquet.ParquetFile, name: str) -> list[str]:
         return []
     cells = pa.chunked_array([batch.column(0)])
     column = from_arrow(cells.cast(pa.string()) if pa.types.is_boolean(cells.type) else cells)
-    if isinstance(column, Numbers) and column.unit:
+    if isinstance(column, NumericColumn) and column.unit:
         seconds = column.values[np.isfinite(column.values)] / PER_SECOND[column.unit]
         texts = np.datetime_as_string((seconds * 1e3).astype("datetime64[ms]")).tolist()
         if pa.types.is_timestamp(cells.type):

@@ -10,7 +10,7 @@ from can.util import dlc2len
 
 from hetertrain._data.logs.formats.can_frames import Messages, decode_file
 from hetertrain._data.logs.formats.text_lines import CUT, lines_of
-from hetertrain._data.logs.log import NO_TIME_ZONE, Log, Selection
+from hetertrain._data.logs.log import NO_TIME_ZONE, Log, SignalSelection
 from hetertrain_core.base.errors import LogError
 
 _COLUMNS = {"1.0": "NOILD", "1.1": "NOTILD", "1.2": "NOBTILD", "1.3": "NOBTIRLD", "2.0": "NOTIdlD"}
@@ -24,7 +24,7 @@ _DAYS_UNTIL_1970 = 25569
 """A start time counts days from 30 December 1899."""
 
 
-def read(path: Path, selection: Selection) -> Log:
+def read(path: Path, selection: SignalSelection) -> Log:
     """Decode the complete frames."""
     return decode_file(frames, path, selection)
 

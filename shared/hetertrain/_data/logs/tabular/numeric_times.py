@@ -21,7 +21,7 @@ _PACKED_NAME = re.compile(r"hh?mmss([smfcz]*)")
 _DAYS_NAME = re.compile("date|datum|day|excel|serial")
 
 
-class Reading(NamedTuple):
+class TimeReading(NamedTuple):
     """A way to read a column's numbers other than as a count of seconds."""
 
     is_likely: bool
@@ -50,16 +50,16 @@ def unpacked(times: Samples) -> Samples:
     return np.where(is_valid, np.round(3600 * hours + 60 * minutes + seconds, 6), np.nan)
 
 
-def as_packed(times: Samples, first_cell: str) -> Reading:
+def as_packed(times: Samples, first_cell: str) -> TimeReading:
     """Judge whether one signal's times are HHMMSS: those skip from 59 to 100, and a count does not.
 
     ``first_cell`` is the first time as it is written, with any leading zero.
     """
     if not first_cell and not (times >= 60).any():  # Within a minute, both readings are the same.
-        return Reading(False, False)
+        return TimeReading(False, False)
     # Most counts fail on the sample, which saves a pass.
     if not len(times) or not all(map(_fits_packed, (times[:: len(times) // 997 + 1], times))):
-        return Reading(False, False)
+        return TimeReading(False, False)
     times = times[np.isfinite(unpacked(times))]
     counted, steps = np.diff(times), np.diff(unpacked(times)) % DAY_SECONDS
     is_new_minute = np.diff(times // 100) != 0
@@ -71,11 +71,11 @@ def as_packed(times: Samples, first_cell: str) -> Reading:
     if fits.any() and 3 * fits.sum() >= len(fits):
         may_lack_seconds = times.max() < 2400 and not (times % 1).any()  # HHMM looks the same.
         if re.match(r"0\d{5}(?!\d)", first_cell):
-            return Reading(True, False)
-        return Reading(True, bool(may_lack_seconds or (not is_large and fits.sum() < 2)))
+            return TimeReading(True, False)
+        return TimeReading(True, bool(may_lack_seconds or (not is_large and fits.sum() < 2)))
     if not len(fits) and len(within) and re.match(r"0[1-9]\d{4}(?!\d)", first_cell):
-        return Reading(True, False)
-    return Reading(False, is_large and usual < 60)
+        return TimeReading(True, False)
+    return TimeReading(False, is_large and usual < 60)
 
 
 def _fits_packed(times: Samples) -> bool:
@@ -83,18 +83,18 @@ def _fits_packed(times: Samples) -> bool:
     return bool(100 * np.isnan(unpacked(times[np.isfinite(times)])).sum() <= len(times))
 
 
-def as_days(times: Samples, heading: str) -> Reading:
+def as_days(times: Samples, heading: str) -> TimeReading:
     """Judge whether sorted times are a spreadsheet's dates, or its times of day below 1.
 
     Their step is then a usual number of seconds, and no round number of its own.
     """
     is_date = SPREADSHEET_DAYS[0] < times[0] <= times[-1] < SPREADSHEET_DAYS[1]
     if not is_date and not 0 <= times[0] < times[-1] < 1:
-        return Reading(False, False)
+        return TimeReading(False, False)
     if is_date and _DAYS_NAME.search(heading):
-        return Reading(True, False)
+        return TimeReading(True, False)
     if not len(steps := np.diff(np.unique(times))):
-        return Reading(False, False)
+        return TimeReading(False, False)
     # The mean evens out rounded digits.
     step = float(steps[steps < 2.5 * np.median(steps)].mean())
 
@@ -104,12 +104,12 @@ def as_days(times: Samples, heading: str) -> Reading:
     roundings = ((step, f"{step:.0e}"), (1 / step, f"{1 / step:.2e}"))
     is_round = any(math.isclose(exact, float(text), rel_tol=2e-4) for exact, text in roundings)
     if is_one_of(_PERIODS_SECONDS):
-        return Reading(True, False)
+        return TimeReading(True, False)
     is_even = bool(np.ptp(steps) < 0.1 * step)
     if step < _FAST_STEP_DAYS:
         if is_round and is_even:
-            return Reading(False, is_date)
-        return Reading(is_date, not is_date)
+            return TimeReading(False, is_date)
+        return TimeReading(is_date, not is_date)
     if is_even and is_one_of(_SLOW_PERIODS_SECONDS):
-        return Reading(True, True)
-    return Reading(False, is_date and step < 10 * _FAST_STEP_DAYS and not is_round)
+        return TimeReading(True, True)
+    return TimeReading(False, is_date and step < 10 * _FAST_STEP_DAYS and not is_round)

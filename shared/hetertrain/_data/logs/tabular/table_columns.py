@@ -20,7 +20,7 @@ Mask = NDArray[np.bool_]
 
 
 @dataclass(frozen=True, slots=True)
-class Numbers:
+class NumericColumn:
     """A column of numbers. Empty and invalid cells are NaN; a mask is None if it marks none."""
 
     values: Samples
@@ -31,7 +31,7 @@ class Numbers:
     lacks_zone: bool = False
     """Whether it has dates without a time zone."""
 
-    def at(self, rows: NDArray[np.intp]) -> Numbers:
+    def at(self, rows: NDArray[np.intp]) -> NumericColumn:
         """Return some of the rows."""
         empty, invalid = (None if m is None else m[rows] for m in (self.is_empty, self.is_invalid))
         return replace(self, values=self.values[rows], is_empty=empty, is_invalid=invalid)
@@ -50,7 +50,7 @@ class Texts:
     codes: NDArray[np.integer[Any]]
 
 
-Column = Numbers | Texts
+Column = NumericColumn | Texts
 
 
 def number_in(cell: str, decimal: Mark | None = None) -> float | None:
@@ -75,7 +75,7 @@ def from_arrow(column: Any, *, may_be_infinite: bool = True) -> Column:
 
     kind, unit = column.type, ""
     if not may_be_infinite and kind == pa.float64() and not column.null_count:
-        return Numbers(column.to_numpy())
+        return NumericColumn(column.to_numpy())
     if pa.types.is_dictionary(kind) and not pa.types.is_string(kind.value_type):
         return from_arrow(column.cast(kind.value_type))
     if pa.types.is_dictionary(kind) or "string" in str(kind):
@@ -96,10 +96,10 @@ def from_arrow(column: Any, *, may_be_infinite: bool = True) -> Column:
     is_empty = column.is_null().to_numpy() if column.null_count else None
     if may_be_infinite and pa.types.is_floating(kind):
         return _numbers(column.to_numpy(), is_empty)
-    return Numbers(column.to_numpy(), is_empty, None, unit, getattr(kind, "tz", "") is None)
+    return NumericColumn(column.to_numpy(), is_empty, None, unit, getattr(kind, "tz", "") is None)
 
 
-def numbers_of(values: Sequence[float | None], codes: NDArray[np.integer[Any]]) -> Numbers:
+def numbers_of(values: Sequence[float | None], codes: NDArray[np.integer[Any]]) -> NumericColumn:
     """Return a column from the ``number_in`` each distinct cell, and each row's cell."""
     is_empty = np.array([value is None for value in values], bool)[codes]
     return _numbers(np.array(values, float)[codes], is_empty if is_empty.any() else None)
@@ -114,7 +114,7 @@ def as_texts(column: Column) -> Texts:
     return Texts(cells, codes)
 
 
-def _numbers(values: Samples, is_empty: Mask | None) -> Numbers:
+def _numbers(values: Samples, is_empty: Mask | None) -> NumericColumn:
     if not (is_invalid := np.isinf(values)).any():
-        return Numbers(values, is_empty)
-    return Numbers(np.where(is_invalid, np.nan, values), is_empty, is_invalid)
+        return NumericColumn(values, is_empty)
+    return NumericColumn(np.where(is_invalid, np.nan, values), is_empty, is_invalid)

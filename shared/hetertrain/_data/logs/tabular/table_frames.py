@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hetertrain._data.csv_file.cells import POINT_NUMBER
-from hetertrain._data.logs.log import Log, Samples, Selection
-from hetertrain._data.logs.tabular.table_columns import Column, Numbers, as_texts
+from hetertrain._data.logs.log import Log, Samples, SignalSelection
+from hetertrain._data.logs.tabular.table_columns import Column, NumericColumn, as_texts
 from hetertrain._data.logs.tabular.table_head import Head
 from hetertrain._data.logs.tabular.table_sources import Grouping
 from hetertrain._data.logs.tabular.table_times import TableTimes
@@ -60,7 +60,7 @@ class _Frame(NamedTuple):
 class FrameColumns:
     """The columns of a table's raw frames. ``positions`` is empty if it has none."""
 
-    def __init__(self, head: Head, selection: Selection) -> None:
+    def __init__(self, head: Head, selection: SignalSelection) -> None:
         self._head = head
         wants_columns = selection.names and selection.names <= set(head.names)
         self.are_expected = bool(selection.dbc) and not wants_columns
@@ -120,7 +120,7 @@ class FrameColumns:
         self,
         columns: Mapping[int, Column],
         time: TableTimes,
-        selection: Selection,
+        selection: SignalSelection,
         grouping: Grouping,
     ) -> Log:
         """Decode the frames, and let ``grouping`` classify the other columns.
@@ -202,7 +202,7 @@ class FrameColumns:
         cells = (cell for n in positions for cell in as_texts(columns[n]).distinct)
         tokens = {t for cell in cells for t in _TOKEN.findall(cell) if _DIGITS.fullmatch(t)}
         sizes = {len(each.removesuffix(".0")) for each in tokens}
-        is_typed = all(isinstance(columns[n], Numbers) for n in positions)
+        is_typed = all(isinstance(columns[n], NumericColumn) for n in positions)
         is_packed = is_data and self._is_joined and max(sizes, default=0) > 3
         is_wide = not is_packed and max(sizes, default=0) > (2 if is_data else 8)
         # Typed numbers under a hexadecimal layout's header may be its digits, read as decimals.

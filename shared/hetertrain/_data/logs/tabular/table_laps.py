@@ -10,7 +10,7 @@ import numpy as np
 
 from hetertrain._data.logs.log import Samples
 from hetertrain._data.logs.tabular.dates import parse_moment
-from hetertrain._data.logs.tabular.table_columns import Column, Numbers, as_texts
+from hetertrain._data.logs.tabular.table_columns import Column, NumericColumn, as_texts
 from hetertrain_core.protocol.signals.timing import GAP_SECONDS, JITTER_SECONDS, PAUSE_SECONDS
 
 LAP = re.compile(
@@ -88,7 +88,7 @@ def _as_laps(column: Column) -> Samples:
 
 def _as_clock(column: Column) -> Samples:
     """Return a column's numbers, or its times in seconds. Only their differences count."""
-    if isinstance(column, Numbers):
+    if isinstance(column, NumericColumn):
         return column.values
     values: Samples = np.array(list(map(_seconds, column.distinct)), float)[column.codes]
     return np.where(np.isfinite(values), values, np.nan)

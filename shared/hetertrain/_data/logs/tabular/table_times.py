@@ -33,7 +33,7 @@ from hetertrain._data.logs.tabular.numeric_times import (
     stated_packing,
     unpacked,
 )
-from hetertrain._data.logs.tabular.table_columns import Column, Numbers, Texts, as_texts
+from hetertrain._data.logs.tabular.table_columns import Column, NumericColumn, Texts, as_texts
 from hetertrain._data.logs.tabular.table_head import Head, fold
 from hetertrain._data.logs.tabular.table_images import is_image, times_of_images
 from hetertrain._data.logs.tabular.table_laps import LAP, by_clock, by_laps, restarts
@@ -174,7 +174,9 @@ class TableTimes:
                 return shifted
         return times
 
-    def _from_numbers(self, numbers: Numbers, of_one: Any, stated: str, implied: str) -> Samples:
+    def _from_numbers(
+        self, numbers: NumericColumn, of_one: Any, stated: str, implied: str
+    ) -> Samples:
         times, given = numbers.values, self._options.time_unit
         unit = (numbers.unit or stated).casefold()
         unit = unit if unit in PER_SECOND else standard_unit(unit)
@@ -323,7 +325,7 @@ class TableTimes:
         return [times[best]]
 
     def _with_dates(self, clock: Samples, dates: Column) -> Samples:
-        if isinstance(dates, Numbers) and dates.unit:
+        if isinstance(dates, NumericColumn) and dates.unit:
             readings = [dates.values / PER_SECOND[dates.unit] + clock]
         else:
             texts = as_texts(dates)

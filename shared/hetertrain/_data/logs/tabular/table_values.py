@@ -23,7 +23,7 @@ from hetertrain._data.csv_file.numbers import AmbiguousNumberError, decimal_mark
 from hetertrain._data.logs.log import Samples
 from hetertrain._data.logs.tabular.table_columns import (
     Column,
-    Numbers,
+    NumericColumn,
     Texts,
     number_in,
     numbers_of,
@@ -46,7 +46,7 @@ _TIME_NAME = re.compile("time|zeit|stamp")
 class Cells:
     """A parsed column, in which a cell such as ``13.5 V`` is still invalid."""
 
-    numbers: Numbers
+    numbers: NumericColumn
     texts: Texts | None = None
     """The column as it is written, if a cell has a suffix."""
     magnitudes: Samples | None = None
@@ -65,7 +65,7 @@ class TableValues:
         Raises:
             LogError: a comma or a point may separate decimals or thousands.
         """
-        if isinstance(column, Numbers):
+        if isinstance(column, NumericColumn):
             return Cells(column)
         try:
             values = [number_in(cell, self._decimal) for cell in column.distinct]
@@ -128,7 +128,7 @@ class TableValues:
 
     def in_one_unit(
         self, cells: Cells, name: str, stated: str, rows: NDArray[np.intp] | None = None
-    ) -> tuple[Numbers, str]:
+    ) -> tuple[NumericColumn, str]:
         """Return a signal's numbers and their unit, with cells such as ``13.5 V`` converted to it.
 
         Args:

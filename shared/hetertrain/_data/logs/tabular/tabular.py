@@ -11,10 +11,10 @@ import numpy as np
 
 from hetertrain._data.csv_file.cells import split_quantity, unit_in
 from hetertrain._data.csv_file.header import states_unit
-from hetertrain._data.logs.log import NEEDS_DBC, Log, Samples, Selection, Signal
+from hetertrain._data.logs.log import NEEDS_DBC, Log, Samples, Signal, SignalSelection
 from hetertrain._data.logs.name_units import unit_in_name
 from hetertrain._data.logs.tabular.dates import parse_moment
-from hetertrain._data.logs.tabular.table_columns import Column, Mask, Numbers, Texts, as_texts
+from hetertrain._data.logs.tabular.table_columns import Column, Mask, NumericColumn, Texts, as_texts
 from hetertrain._data.logs.tabular.table_frames import FrameColumns
 from hetertrain._data.logs.tabular.table_head import Head, Name, signal_names, split_unit
 from hetertrain._data.logs.tabular.table_images import (
@@ -42,7 +42,9 @@ class Layout:
         LogError: the time is not found, or the table holds raw frames and there is no DBC file.
     """
 
-    def __init__(self, head: Head, selection: Selection, *, is_recording: bool = False) -> None:
+    def __init__(
+        self, head: Head, selection: SignalSelection, *, is_recording: bool = False
+    ) -> None:
         self._head, self._selection, self._is_recording = head, selection, is_recording
         self._images = image_columns(head, or_empty=True) if selection.wants_images else []
         if selection.wants_images and not self._images:
@@ -220,7 +222,9 @@ class Layout:
         unit = unit or ("" if self._is_recording else unit_in_name(name))
         return Signal(name, unit, origin=origin, alias=alias)
 
-    def _numbers(self, column: Column, index: int, unit: str, undated: Mask) -> tuple[Numbers, str]:
+    def _numbers(
+        self, column: Column, index: int, unit: str, undated: Mask
+    ) -> tuple[NumericColumn, str]:
         """Return a column's numbers and unit. A row without a time may be one of units."""
         name, cells = self._head.names[index], self._values.parse(column, index)
         if self._is_recording or self._grouping.has_codes(index):  # Live text is no number either.
@@ -233,7 +237,7 @@ class Layout:
                     raise LogError(f"a later row of units changes that of {name!r}: split it there")
         return numbers, unit
 
-    def _why_no_signal(self, index: int, column: Numbers | None, is_numeric: bool) -> str:
+    def _why_no_signal(self, index: int, column: NumericColumn | None, is_numeric: bool) -> str:
         if index in self._grouping.origins:
             return _HAS_TEXT
         if column is None:
@@ -243,7 +247,7 @@ class Layout:
             is_text &= not (is_numeric and self._is_recording)
         return _why_no_numbers(self._head.cells(index), self._head.units[index]) if is_text else ""
 
-    def _count_invalid(self, name: str, column: Numbers) -> int:
+    def _count_invalid(self, name: str, column: NumericColumn) -> int:
         if count := column.num_invalid:
             self._head.assume(f"Cells of {name!r} that hold no number are read as unknown.")
         return count

@@ -9,9 +9,9 @@ from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.console.screens import compare
 from hetertrain_cloud.control.coverage.tally import Tally, causes_of
 from hetertrain_cloud.control.db.tables import Job, Participation, Release
-from hetertrain_cloud.control.nodes.job_news import UNCOUNTED, JobNews, Part, Report
+from hetertrain_cloud.control.nodes.job_news import UNCOUNTED, JobNews, JobPart, JobReport
 from hetertrain_cloud.control.releases.create.provenance import facts_of
-from hetertrain_cloud.control.upkeep.ledger import Ledger
+from hetertrain_cloud.control.upkeep.ledger import ParticipationLedger
 from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.server.exclusions import ExclusionsWriter
 from hetertrain_cloud.store.survivors import block_reader
@@ -39,7 +39,11 @@ class Fleet:
     """Three cars, of which the first has met the job's target."""
 
     def __init__(self, bench):
-        self.bench, self.client, self.ledger = bench, bench.client(), Ledger(bench.plane)
+        self.bench, self.client, self.ledger = (
+            bench,
+            bench.client(),
+            ParticipationLedger(bench.plane),
+        )
         options = {"task": TASK, "stop_when": "mae <= 4"}
         self.client.post("/api/v1/jobs", json={"name": "fleet", "specification": options})
         self.client.post(f"{JOB}/start")
@@ -70,7 +74,7 @@ class Fleet:
 
 
 def alerts(bench):
-    Ledger(bench.plane).review()
+    ParticipationLedger(bench.plane).review()
     found = bench.client().get("/api/v1/alerts").json()["items"]
     return {a["code"]: a for a in found if a["code"] in ("trainers_failing", "job_declined")}
 
@@ -107,7 +111,7 @@ def test_skipped_data_counts_once_and_outlives_restarts_until_it_is_repaired(fle
         found = fleet.hear(first | {"updates": updates}, second, TRAINS)["coverage"]
         assert found["text"] == text
     assert (found["skipping"], found["skipped_files"], found["skipped_rows"]) == (2, 3, 1200)
-    fleet.ledger = Ledger(fleet.bench.plane)
+    fleet.ledger = ParticipationLedger(fleet.bench.plane)
     for away in ({"is_online": False}, TRAINS | {"steps": 0}, {"doing": "standby"}):
         assert fleet.hear(away, away, away)["coverage"]["text"] == text
     assert fleet.hear(first, TRAINS, TRAINS)["coverage"]["skipped_rows"] == 100
@@ -193,12 +197,14 @@ def test_a_loop_that_ends_normally_has_not_failed():
     news = JobNews()
     ended = Coded.of(Code.LOOP_ENDED, "it closed its pipe")
     news.add(None, make_state("a", doing="train_failed", failure=ended, updates=3))
-    assert list(news.peek().values()) == [Report(Part.TRAINED, UNCOUNTED)]
+    assert list(news.peek().values()) == [JobReport(JobPart.TRAINED, UNCOUNTED)]
 
 
 def test_causes_are_grouped_and_bounded():
-    same = {f"car-{i}": Report(Part.FAILED, f"/{'x' * i}/a.jpg: {i} bytes") for i in range(99)}
-    causes = causes_of(same | {name: Report(Part.FAILED, name) for name in "abcde"})
+    same = {
+        f"car-{i}": JobReport(JobPart.FAILED, f"/{'x' * i}/a.jpg: {i} bytes") for i in range(99)
+    }
+    causes = causes_of(same | {name: JobReport(JobPart.FAILED, name) for name in "abcde"})
     assert [(each.vehicles, len(each.nodes)) for each in causes] == [(99, 3), (1, 1), (1, 1)]
 
 

@@ -25,7 +25,7 @@ from hetertrain_core.base.errors import TaskError
 from hetertrain_core.protocol.frames import unpack
 from hetertrain_core.protocol.signals.declaration import SignalInput
 from hetertrain_core.releases.phrases import codes_of
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.release import DECLINED, INPUT_BYTES_MAX, Manifest, pack_input
 from tests.support.cloud import releases
 from tests.support.cloud.control import TASK, enrol
@@ -121,7 +121,7 @@ def test_recording_follows_the_job_and_a_manifest_its_version(bench, create, mon
     usual = {"is_good": None, "reports": 0, "metrics": {}, "heard_at": 0, "progress_at": 0}
     heard = (said | others).items()
     records = {
-        ("fleet-1", n): Record(state=s, why=why, codes=codes_of(why), **usual)
+        ("fleet-1", n): ReleaseRecord(state=s, why=why, codes=codes_of(why), **usual)
         for n, (s, why) in heard
     }
     with bench.plane.database.begin() as transaction:

@@ -29,7 +29,7 @@ from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path
 from hetertrain_cloud.store.history import JobHistory, add_evaluation
-from hetertrain_cloud.store.records.evaluation_record import Record
+from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord
 from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
 from hetertrain_core.evaluation.sample import Sample
 from hetertrain_core.learning.metrics import check_metrics
@@ -228,7 +228,7 @@ def test_a_long_history_is_sampled_and_its_early_best_is_found(
         for version in range(5000):
             r2 = min(version / 20, 0.98) if version < 100 else 0.3
             summary = summarise([Result(node="cloud", metrics={"r2": r2})])
-            record = Record(version=version, source="cloud", digest="", summary=summary)
+            record = EvaluationRecord(version=version, source="cloud", digest="", summary=summary)
             add_evaluation(database, record)
     history, rows = JobHistory(tmp_path), list[object]()
     read = history._read
@@ -285,6 +285,6 @@ def test_samples_that_give_neither_model_a_score_are_no_divergence(
         for version in range(1, 7):
             result = Result(node="car", metrics={"f1": 0.9 if version == 1 else math.nan})
             summary = replace(summarise([result]), sample=sample)
-            record = Record(version=version, source="nodes", digest="", summary=summary)
+            record = EvaluationRecord(version=version, source="nodes", digest="", summary=summary)
             add_evaluation(database, replace(record, rival=rival))
     assert bool(judge(JobHistory(tmp_path), Headline("f1", "max"), 1)) == diverges

@@ -12,7 +12,7 @@ from hetertrain_cloud.server import exclusions
 from hetertrain_cloud.store.checkpoints import CheckpointStore
 from hetertrain_cloud.store.exclusions_file import EXCLUSIONS_FILE, ExclusionsReader
 from hetertrain_cloud.store.history import open_store
-from hetertrain_cloud.store.records.code_record import Code, CodeRecord, note_codes
+from hetertrain_cloud.store.records.code_record import CodeRecord, JobCode, note_codes
 from hetertrain_core.base.errors import StoreError
 from hetertrain_core.evaluation.sample import place_of
 from hetertrain_core.protocol.exclusions import Exclusions
@@ -92,7 +92,7 @@ def test_no_version_from_before_a_new_model_is_suggested(bench, client):
     save(bench, [0, 10, 20])
     assert send(client, "exclude", "car-1")["excluded"][0]["sound_version"] == 10
     store = open_store(folder)
-    note_codes(store, [CodeRecord(30, Code(1, generation=1)), CodeRecord(45, Code(2, 1))])
+    note_codes(store, [CodeRecord(30, JobCode(1, generation=1)), CodeRecord(45, JobCode(2, 1))])
     store.close(0.0)
     note_version(folder, 41, ["car-2", 2, 40, 1, 1, 1.0])
     save(bench, [30, 40, 50])

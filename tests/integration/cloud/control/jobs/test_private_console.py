@@ -7,7 +7,7 @@ from hetertrain_cloud.console.cards import evaluations
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.screens import job_form, jobs, queries
 from hetertrain_cloud.console.screens.job import SCREEN
-from hetertrain_cloud.console.widgets.specification import Form
+from hetertrain_cloud.console.widgets.specification import JobFormFields
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.schemas.queries import QuestionShown
@@ -51,7 +51,7 @@ def test_the_form_shows_a_refusal_at_the_field_that_it_is_about(bench, privacy, 
     said = create(bench.client(), **privacy).json()
     errors = tuple((each["where"], each["message"]) for each in said.get("errors", ()))
     problem = ProblemAnswer(422, said["code"], said["detail"], errors)
-    assert job_form.errors_of(problem, Form(OPTIONS, {})).keys() == fields
+    assert job_form.errors_of(problem, JobFormFields(OPTIONS, {})).keys() == fields
 
 
 def test_a_private_job_that_has_ended_is_not_offered_a_start(bench, tmp_path, printed):

@@ -9,7 +9,7 @@ from sqlalchemy import select
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.control.db.declaration import record_of
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.findings.diagnosis import CHECKS, Case
+from hetertrain_cloud.control.findings.diagnosis import CHECKS, NodeCase
 from hetertrain_cloud.control.jobs.jobs import record_frames, wanted_jobs
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.operator.jobs.job_requests import create_job
@@ -114,7 +114,7 @@ def test_a_nodes_diagnosis_names_the_recordings_that_it_waits_for(bench):
         reasons={"recordings": ()},
         recording={"fleet": "disk_full"},
     )
-    case = Case(SimpleNamespace(name="car"), [], bench.plane.live, bench.plane.now())
+    case = NodeCase(SimpleNamespace(name="car"), [], bench.plane.live, bench.plane.now())
     assert CHECKS["eligible"][1](case).detail.endswith(
         "enough recordings: the disk is full or failing"
     )

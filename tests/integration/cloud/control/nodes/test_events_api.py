@@ -14,7 +14,7 @@ from hetertrain_cloud.control.db.tables import NodeEvent
 from hetertrain_cloud.control.nodes import events
 from hetertrain_cloud.control.nodes.events import Event
 from hetertrain_cloud.store.history import open_store
-from hetertrain_core.protocol.messages import Outcome
+from hetertrain_core.protocol.messages import UpdateOutcome
 from hetertrain_core.storage.store import WAIT_SECONDS
 from tests.support.builders import note_version, refusal
 from tests.support.cloud.control import JOB, Bench, enrol, say
@@ -82,7 +82,10 @@ def test_a_nodes_timeline_has_its_updates_in_a_row_an_hour_and_what_was_refused(
         cut(version, "car-1", "car-1", "car-2")
         book.note(
             refusal(
-                node="car-1", reason="norm", detail="9 is\0over 3", outcome=str(Outcome.QUARANTINED)
+                node="car-1",
+                reason="norm",
+                detail="9 is\0over 3",
+                outcome=str(UpdateOutcome.QUARANTINED),
             ),
             0,
         )

@@ -21,7 +21,7 @@ from hetertrain_cloud.control.jobs.exclusion import exclusions_of
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.evaluation.groups_file import write_groups
-from hetertrain_cloud.evaluation.rounds import Entry, Rounds
+from hetertrain_cloud.evaluation.rounds import RoundEntry, Rounds
 from hetertrain_cloud.operator import calls
 from hetertrain_cloud.operator.access import forget_command
 from hetertrain_cloud.server import erasing
@@ -30,7 +30,7 @@ from hetertrain_cloud.store.history import JobHistory, add_row
 from hetertrain_core.base.errors import StoreError
 from hetertrain_core.evaluation.evaluation import Headline, Result
 from hetertrain_core.evaluation.messages import Candidate
-from hetertrain_core.evaluation.outliers import Evidence
+from hetertrain_core.evaluation.outliers import OutlierEvidence
 from hetertrain_core.evaluation.sample import place_of
 from hetertrain_core.learning.policy import SYNC_PRESETS
 from hetertrain_core.link.service import ConnectionSettings
@@ -72,9 +72,9 @@ def take_part(driver, folder):
     send_update(driver, 0)
     make_versions(driver, 11)
     driver.cell.note(refusal(CAR, "norm", WORDS))
-    evidence = Evidence(version=1, metric="loss", value=9.0, usual_value=1.0, nodes=3)
+    evidence = OutlierEvidence(version=1, metric="loss", value=9.0, usual_value=1.0, nodes=3)
     suspect = suspects.Suspect(evidence=evidence, sound_version=0, at=1.0, newest=(1, 1))
-    rollback = suspects.Rollback(nodes=(CAR,), harmed=2, to=1, is_pending=False)
+    rollback = suspects.OwnRollback(nodes=(CAR,), harmed=2, to=1, is_pending=False)
     driver.store.note(
         suspects.SUSPECTS_NOTE, suspects.write_suspects({CAR: suspect, "n0": suspect})
     )
@@ -420,7 +420,7 @@ def test_a_masked_report_is_pending_until_its_question_ends(bench, monkeypatch):
 def test_the_best_version_stays_the_best_when_all_its_results_are_erased():
     def entry(version, **more):
         candidate = Candidate(request=1, version=version, blob="0" * 64, parameters="{}")
-        return Entry(candidate, "d", 0.0, is_complete=True, **more)
+        return RoundEntry(candidate, "d", 0.0, is_complete=True, **more)
 
     rounds = Rounds({1: entry(1), 2: entry(2, inherited={"loss": 1.0})}, challenger=2, incumbent=1)
     assert rounds.winner(Headline("loss", "min")) == 2

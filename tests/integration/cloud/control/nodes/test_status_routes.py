@@ -9,7 +9,7 @@ from hetertrain import __version__
 from hetertrain_cloud.control.api.system import _streamed
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.findings.diagnosis import explain
-from hetertrain_cloud.control.nodes.job_news import Part
+from hetertrain_cloud.control.nodes.job_news import JobPart
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.learning.tiers import TIERS
@@ -19,7 +19,7 @@ from hetertrain_core.protocol.messages import Assignment, ReleaseState, WantedJo
 from hetertrain_core.protocol.private import restate
 from hetertrain_core.releases.canary.production_error import Window
 from hetertrain_core.releases.signed_states import with_signature
-from hetertrain_vehicle.releases.assignment import Choice
+from hetertrain_vehicle.releases.assignment import JobChoice
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.builders import make_state
 from tests.support.cloud.control import enrol, say
@@ -101,17 +101,19 @@ def test_the_stream_of_events_shows_binary_figures_and_no_signature():
 @pytest.mark.parametrize(
     ("owner", "job", "part"),
     [
-        ({"accept_jobs": ("x" * 60,) * 3}, {}, Part.OPTED_OUT),
-        ({"fleet_key": None}, {"package": "a" * 64}, Part.OPTED_OUT),
-        ({"key_holder_fingerprint": "a" * 64}, {}, Part.OPTED_OUT),
-        ({}, {"task": ""}, Part.OPTED_OUT),
-        ({}, {"needs": ("cores >= 9999",)}, Part.UNSUITED),
-        ({}, {"needs": ("package_format >= 9999",)}, Part.DECLINED),
-        ({}, {}, Part.DECLINED),
+        ({"accept_jobs": ("x" * 60,) * 3}, {}, JobPart.OPTED_OUT),
+        ({"fleet_key": None}, {"package": "a" * 64}, JobPart.OPTED_OUT),
+        ({"key_holder_fingerprint": "a" * 64}, {}, JobPart.OPTED_OUT),
+        ({}, {"task": ""}, JobPart.OPTED_OUT),
+        ({}, {"needs": ("cores >= 9999",)}, JobPart.UNSUITED),
+        ({}, {"needs": ("package_format >= 9999",)}, JobPart.DECLINED),
+        ({}, {}, JobPart.DECLINED),
     ],
 )
 def test_a_refusal_counts_by_its_code(tmp_path, owner, job, part):
-    choice = Choice(VehicleSettings(node="car", state_directory=tmp_path, **owner), silent_logger())
+    choice = JobChoice(
+        VehicleSettings(node="car", state_directory=tmp_path, **owner), silent_logger()
+    )
     wanted = WantedJob(**{"job": "fuel", "task": "not_installed:Fuel"} | job)
     choice.take(Assignment(node="car", number=1, jobs=(wanted,)))
     uplink = Uplink(make_state("car", refused_jobs=choice.refused), TIERS["t2"])

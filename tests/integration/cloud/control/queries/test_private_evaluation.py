@@ -121,7 +121,7 @@ def test_a_completed_job_is_evaluated_once_within_its_epsilon(fleet):
 def test_two_replicas_cannot_both_spend_the_reserve(fleet):
     fleet.train(EXACT)
     with fleet.plane.database.read() as transaction:
-        stale = drafting.Subject.of(fleet.plane.stores, transaction.get(Job, JOB))
+        stale = drafting.EvaluatedJob.of(fleet.plane.stores, transaction.get(Job, JOB))
     fleet.run(1)
     with pytest.raises(drafting.ProblemError, match="has just been given an evaluation"):
         stale.ask(3, drafting.NewEvaluation(), fleet.plane.key_holders, "other")

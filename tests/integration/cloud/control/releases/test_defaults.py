@@ -13,7 +13,7 @@ from hetertrain_cloud.control.releases.create import defaults
 from hetertrain_core.evaluation.evaluation import Headline
 from hetertrain_core.releases.canary.production_error import Window
 from hetertrain_core.releases.canary.shadow import Paired
-from hetertrain_core.releases.record import Record
+from hetertrain_core.releases.record import ReleaseRecord
 from tests.support.cloud.control import enrol
 from tests.support.cloud.releases import PATH, client, create, run, weights_only
 from tests.support.cloud.rollouts import Cloud
@@ -34,7 +34,7 @@ def release(bench, run, client):
         made = client.get(f"{PATH}/{json.loads(ran.out)['name']}").json()
         now = bench.plane.now().timestamp()
         fields = {"state": "in_use", "why": "", "is_good": True, "heard_at": now, "reports": 90}
-        record = Record(**fields | said, metrics=metrics or {}, progress_at=now)
+        record = ReleaseRecord(**fields | said, metrics=metrics or {}, progress_at=now)
         with bench.plane.database.begin() as transaction:
             if not made["origin"]["is_shadow"]:
                 transaction.get_one(Release, made["name"]).state = "complete"

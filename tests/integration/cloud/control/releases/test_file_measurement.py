@@ -33,7 +33,7 @@ needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks
 SLEEP = time.sleep
 LINE = f"{exporting.__name__}:Line"
 FIGURES = {"file": "model.safetensors", "headline": "mae", "direction": "min", "examples": 400}
-SOUND = file_figures.Measurement(**FIGURES, metrics={"mae": 0.5}, before_export={"mae": 0.5})
+SOUND = file_figures.FileMeasurement(**FIGURES, metrics={"mae": 0.5}, before_export={"mae": 0.5})
 
 
 @pytest.fixture(autouse=True)

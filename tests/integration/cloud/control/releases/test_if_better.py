@@ -9,7 +9,7 @@ from math import nan
 import pytest
 
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.store.records.code_record import CODES_NOTE, Code, CodeRecord
+from hetertrain_cloud.store.records.code_record import CODES_NOTE, CodeRecord, JobCode
 from tests.support.cloud.control import JOB, code, enrol
 from tests.support.cloud.jobs.comparisons import Rounds
 from tests.support.cloud.releases import PATH, run, weights_only
@@ -100,7 +100,7 @@ def test_models_of_different_code_are_not_compared(rounds):
         return job["comparison"]["successor_command"]
 
     assert "--if-better" in advised()
-    rounds.note(CODES_NOTE, json.dumps([asdict(CodeRecord(8, Code()))]))
+    rounds.note(CODES_NOTE, json.dumps([asdict(CodeRecord(8, JobCode()))]))
     assert attempt(rounds) == "not_comparable"
     assert "--if-better" not in advised()
 

@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import delete
 
 from hetertrain_cloud.control.access.users import ROLES
-from hetertrain_cloud.control.db.tables import Session, Token, User
+from hetertrain_cloud.control.db.tables import LoginSession, Token, User
 from hetertrain_cloud.control.upkeep.release_files import export_next
 from tests.support.cloud.control import PASSWORD, code
 from tests.support.cloud.releases import PATH, client, create, sign, weights_only
@@ -132,6 +132,6 @@ def test_an_admin_changes_users_only_shortly_after_a_login_at_the_provider(compa
 
 def test_the_first_admin_is_a_local_one(company):
     with company.bench.plane.database.begin() as transaction:
-        for table in (Token, Session, User):
+        for table in (Token, LoginSession, User):
             transaction.execute(delete(table))
     assert "first local admin" in refusal(company.attempt("kim"))

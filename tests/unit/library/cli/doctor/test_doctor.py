@@ -15,9 +15,9 @@ from hetertrain._cli import INTERRUPTED
 from hetertrain._cli.doctor.checks_node import check_clock, check_control
 from hetertrain._cli.doctor.run import (
     EXIT_CODES,
-    Check,
-    Finding,
-    Status,
+    CheckStatus,
+    DoctorCheck,
+    DoctorFinding,
     examine,
     exit_code,
     failed,
@@ -35,11 +35,13 @@ START_SECONDS = 2.0
 """For the interpreter, and what it loads."""
 
 
-def check(run: Callable[[], Sequence[Finding]], *layers: str, seconds: float = 30.0) -> Check:
-    return Check(layers=layers, run=run, seconds=seconds, silence="wait no longer")
+def check(
+    run: Callable[[], Sequence[DoctorFinding]], *layers: str, seconds: float = 30.0
+) -> DoctorCheck:
+    return DoctorCheck(layers=layers, run=run, seconds=seconds, silence="wait no longer")
 
 
-def well() -> list[Finding]:
+def well() -> list[DoctorFinding]:
     return [ok("well")]
 
 
@@ -53,11 +55,11 @@ def test_what_needs_a_failed_layer_is_skipped_and_all_else_is_looked_at() -> Non
     )
     statuses = {name: finding.status for name, finding in findings.items()}
     assert statuses == {
-        "disk": Status.OK,
-        "dns": Status.FAILED,
-        "tcp": Status.SKIPPED,
-        "tls": Status.SKIPPED,
-        "control": Status.OK,
+        "disk": CheckStatus.OK,
+        "dns": CheckStatus.FAILED,
+        "tcp": CheckStatus.SKIPPED,
+        "tls": CheckStatus.SKIPPED,
+        "control": CheckStatus.OK,
     }
     assert findings["tls"].found == "requires dns"
     assert exit_code(findings) == EXIT_CODES["dns"]
@@ -66,13 +68,13 @@ def test_what_needs_a_failed_layer_is_skipped_and_all_else_is_looked_at() -> Non
 def test_a_check_that_hangs_fails_at_its_deadline_and_holds_up_nobody() -> None:
     forever = threading.Event()
 
-    def hang() -> list[Finding]:
+    def hang() -> list[DoctorFinding]:
         forever.wait()
         return well()
 
     findings = examine([check(hang, "south dns", seconds=0.05), check(well, "disk")])
     assert findings["south dns"] == failed("no answer in 0.05 s", "wait no longer")
-    assert findings["disk"].status is Status.OK
+    assert findings["disk"].status is CheckStatus.OK
     assert exit_code(findings) == EXIT_CODES["dns"]
     forever.set()
 

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from hetertrain._cli.doctor import obstacles
-from hetertrain._cli.doctor.run import Status
+from hetertrain._cli.doctor.run import CheckStatus
 from hetertrain_core.base import hardware
 from hetertrain_vehicle.commands.checks import vehicle_checks
 from hetertrain_vehicle.settings import VehicleSettings
@@ -75,14 +75,14 @@ def board(tmp_path, monkeypatch):
 def test_each_kernel_gets_its_own_remedy(board, version, error, remedy) -> None:
     board.answer_landlock(version, error)
     found = board.finding("sandbox", allow_older_landlock=version < 0)
-    assert found.status is Status.FAILED
+    assert found.status is CheckStatus.FAILED
     assert remedy in found.advice
     assert "install the task" in found.advice
 
 
 def test_a_weak_sandbox_is_not_reported_as_sound(board) -> None:
     found = board.finding("sandbox", allow_weak_sandbox=True)
-    assert found.status is Status.WARNING
+    assert found.status is CheckStatus.WARNING
     assert "CONFIG_SECURITY_LANDLOCK" in found.advice
 
 
@@ -103,16 +103,16 @@ def test_only_an_installed_task_runs_without_landlock(board, settings, package, 
         assert not made.settings().needs_sandbox
     else:
         assert "no Landlock" in made.refused["range"]
-    expected = Status.SKIPPED if "task" in settings else Status.FAILED
+    expected = CheckStatus.SKIPPED if "task" in settings else CheckStatus.FAILED
     assert board.finding("sandbox", **settings).status is expected
 
 
 @pytest.mark.parametrize(
     ("torch", "device", "status"),
     [
-        (CPU_TORCH, "auto", Status.WARNING),
-        (CPU_TORCH, "cuda", Status.FAILED),
-        ("raise RuntimeError('no kernel image is available')", "auto", Status.FAILED),
+        (CPU_TORCH, "auto", CheckStatus.WARNING),
+        (CPU_TORCH, "cuda", CheckStatus.FAILED),
+        ("raise RuntimeError('no kernel image is available')", "auto", CheckStatus.FAILED),
     ],
 )
 def test_a_torch_that_cannot_use_the_gpu_is_named(board, torch, device, status) -> None:
@@ -135,21 +135,21 @@ def test_cuda_libraries_without_a_gpu_are_named_with_their_size(board, monkeypat
     packages = partial(metadata.Distribution.discover, path=[str(board.root / "lib")])
     monkeypatch.setattr(obstacles, "metadata", SimpleNamespace(distributions=packages))
     install(board, nvidia_cublas=2000, cuda_bindings=100, triton=600, torch=900)
-    assert board.finding("gpu", trainer_device="cpu").status is Status.SKIPPED  # It has a GPU.
+    assert board.finding("gpu", trainer_device="cpu").status is CheckStatus.SKIPPED  # It has a GPU.
 
     shutil.rmtree(board.root / "dev")
     found = board.finding("gpu", trainer_device=device)
-    assert found.status is Status.WARNING
+    assert found.status is CheckStatus.WARNING
     assert "2.7 GB" in found.found
     assert "script/install-vehicle" in found.advice
 
     install(board, nvidia_cublas=0, cuda_bindings=0, triton=0, nvidia_ml_py=1)
-    assert board.finding("gpu", trainer_device=device).status is Status.SKIPPED
+    assert board.finding("gpu", trainer_device=device).status is CheckStatus.SKIPPED
 
 
 def test_a_loop_without_torch_gets_no_warning(board) -> None:
     board.write("lib/torch.py", "raise ModuleNotFoundError('No module named torch')")
-    assert board.finding("gpu").status is Status.SKIPPED
+    assert board.finding("gpu").status is CheckStatus.SKIPPED
 
 
 def test_a_gpu_is_not_said_to_train_in_a_sandbox_that_the_kernel_lacks(board) -> None:
@@ -167,11 +167,11 @@ def test_only_closed_devices_that_cuda_needs_are_named(board, monkeypatch) -> No
 @pytest.mark.parametrize(
     ("files", "changes", "status"),
     [
-        ([UNIT], {}, Status.WARNING),
-        ([UNIT, DROP_IN], {}, Status.OK),
-        ([UNIT, DROP_IN], {"DeviceAllow": "char-rtc r"}, Status.WARNING),
-        ([UNIT, DROP_IN], {"DeviceAllow": "/dev/nvmap rw"}, Status.SKIPPED),
-        ([], {"LoadState": "not-found"}, Status.SKIPPED),
+        ([UNIT], {}, CheckStatus.WARNING),
+        ([UNIT, DROP_IN], {}, CheckStatus.OK),
+        ([UNIT, DROP_IN], {"DeviceAllow": "char-rtc r"}, CheckStatus.WARNING),
+        ([UNIT, DROP_IN], {"DeviceAllow": "/dev/nvmap rw"}, CheckStatus.SKIPPED),
+        ([], {"LoadState": "not-found"}, CheckStatus.SKIPPED),
     ],
 )
 def test_a_unit_that_hides_the_gpu_is_named(board, files, changes, status) -> None:
@@ -182,4 +182,4 @@ def test_a_unit_that_hides_the_gpu_is_named(board, files, changes, status) -> No
     board.write("bin/systemctl", f"#!/bin/sh\necho '{shown}'")
     found = board.finding("systemd gpu")
     assert found.status is status
-    assert ("gpu.conf" in found.advice) == (status is Status.WARNING)
+    assert ("gpu.conf" in found.advice) == (status is CheckStatus.WARNING)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import hetertrain_cloud
-from hetertrain._cli.doctor.run import Finding, Status
+from hetertrain._cli.doctor.run import CheckStatus, DoctorFinding
 from hetertrain._sandbox.sandbox import weaknesses
 from hetertrain_cloud.aggregator.initial_model import from_task
 from hetertrain_core.base.errors import TaskError
@@ -42,7 +42,7 @@ class Whole(hetertrain.Task):
 """
 
 
-def finding(layer: str, folder: Path, **settings: Any) -> Finding:
+def finding(layer: str, folder: Path, **settings: Any) -> DoctorFinding:
     made = VehicleSettings(node="car-1", state_directory=folder, fleet_key=FINGERPRINT, **settings)
     (check,) = (each for each in vehicle_checks(made) if each.layers == (layer,))
     return check.run()[0]
@@ -78,7 +78,7 @@ def test_an_ambiguous_file_fails_the_task_and_a_damaged_one_does_not(
 """
     (tmp_path / "reads.py").write_text(WHOLE + reads)
     found = finding("task", tmp_path, task=str(tmp_path / "reads.py"))
-    assert found.status is (Status.FAILED if is_ambiguous else Status.OK)
+    assert found.status is (CheckStatus.FAILED if is_ambiguous else CheckStatus.OK)
     assert ("give decimal" in found.found) == is_ambiguous
 
 
@@ -103,7 +103,7 @@ def assigned(folder: Path) -> Any:
 
 
 def test_a_vehicle_without_a_job_is_not_called_good(tmp_path: Path) -> None:
-    assert finding("task", tmp_path).status is Status.WARNING
+    assert finding("task", tmp_path).status is CheckStatus.WARNING
 
 
 @needs_sandbox
@@ -116,7 +116,7 @@ def test_a_declined_package_fails_and_names_what_is_still_missing(
     (made := assigned(tmp_path)).await_libraries(Libraries(libraries=(name,)))
     made.take(replace(made.order, number=2))  # As after a release.
     found = finding("task", tmp_path)
-    assert found.status is (Status.FAILED if name == "absent" else Status.WARNING)
+    assert found.status is (CheckStatus.FAILED if name == "absent" else CheckStatus.WARNING)
     assert text in found.found
 
 
@@ -128,7 +128,7 @@ def test_a_vehicle_that_is_not_meant_to_train_is_sound(tmp_path, monkeypatch, ne
     jobs = (WantedJob(job="air", task="whole:Whole", needs=needs),)
     choice(tmp_path, fleet_key=FINGERPRINT).take(Assignment(node="car-1", number=1, jobs=jobs))
     found = finding("task", tmp_path)
-    assert (found.status, text in found.advice) == (Status.WARNING, True)
+    assert (found.status, text in found.advice) == (CheckStatus.WARNING, True)
 
 
 def test_a_vehicle_that_has_yet_to_record_is_sound(tmp_path: Path) -> None:
@@ -136,7 +136,7 @@ def test_a_vehicle_that_has_yet_to_record_is_sound(tmp_path: Path) -> None:
     found = finding(
         "task", tmp_path, job="air", task=task, signals="file:signals.json", record_signals=("*",)
     )
-    assert (found.status, "has recorded" in found.advice) == (Status.WARNING, True)
+    assert (found.status, "has recorded" in found.advice) == (CheckStatus.WARNING, True)
 
 
 @needs_sandbox
@@ -146,7 +146,7 @@ def test_a_packaged_task_is_verified_and_trained_in_the_sandbox(tmp_path: Path) 
     (data := made.settings().directory / "data").mkdir()
     (data / "speed").write_text("")
     files, found = set(tmp_path.rglob("*")), finding("task", tmp_path)
-    assert found.status is Status.FAILED
+    assert found.status is CheckStatus.FAILED
     assert found.found.endswith("(whole.py:5)")
     (data / "speed").write_text("3")
     said = r"whole:Whole trained one step in the sandbox, in \S+ s and with (\d+) MiB of memory"
@@ -162,9 +162,9 @@ def test_an_older_kernel_fails_until_it_is_accepted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cap_landlock(monkeypatch, tmp_path, 1)
-    assert finding("sandbox", tmp_path).status is Status.FAILED
+    assert finding("sandbox", tmp_path).status is CheckStatus.FAILED
     accepted = finding("sandbox", tmp_path, allow_older_landlock=True)
-    assert accepted.status is Status.OK
+    assert accepted.status is CheckStatus.OK
     assert "signals" in accepted.found
 
 
@@ -192,5 +192,5 @@ def test_the_sandbox_is_blamed_only_for_a_gpu_that_works_outside(
     if has_device:
         device.touch()
     found = finding("gpu", tmp_path, trainer_device="cuda")
-    assert found.status is Status.FAILED
+    assert found.status is CheckStatus.FAILED
     assert ("works outside the sandbox" in found.advice) == has_device

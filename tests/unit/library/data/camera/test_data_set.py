@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 from hetertrain import Node, read_frames
 from hetertrain._cli import main
 from hetertrain_core.base.errors import NoDataError, SettingsError
-from hetertrain_vehicle.trainer.data.batches import Batches, Position
+from hetertrain_vehicle.trainer.data.batches import Batches, ReadPosition
 from tests.support.logs.camera import (
     SIZE,
     START,
@@ -97,7 +97,7 @@ def test_only_held_out_frames_may_be_empty(frames):
 def test_a_vehicle_does_not_decode_its_way_to_an_earlier_position(frames):
     batches = Batches(frames.loader(8, shuffle=True), Node(id="car", start=2))
     next(iter(batches))
-    assert batches.position == Position()
+    assert batches.position == ReadPosition()
 
 
 @pytest.mark.parametrize(
