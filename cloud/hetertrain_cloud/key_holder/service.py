@@ -8,6 +8,8 @@ The other routes need ``Authorization: Bearer TOKEN``. ``POST /v1/plans`` takes 
 the plan. ``POST /v1/plans/DIGEST/batches`` takes ``envelopes``, ``seen`` (the last answer's number)
 and ``left_out`` (the refusals removed from it), and returns the answer. ``DELETE /v1/plans/DIGEST``
 deletes the plan's key. A body has at most 5 MiB, and a failure is ``{problem, detail, refusals}``.
+
+Its signing key issues its TLS certificate again at each start.
 """
 
 from __future__ import annotations
@@ -20,8 +22,14 @@ import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
 
 import uvicorn
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from fastapi import FastAPI, Request, Response
 
 from hetertrain_cloud.http_server import BOUNDED
@@ -37,7 +45,6 @@ from hetertrain_cloud.key_holder.exchange import (
 from hetertrain_cloud.key_holder.holder import KeyHolder, PlanLimits
 from hetertrain_cloud.key_holder.noise import check_sampler
 from hetertrain_cloud.key_holder.settings import KeyHolderSettings
-from hetertrain_cloud.key_holder.tls import write_credential
 from hetertrain_core.base.errors import LedgerError, PrivacyError, SettingsError, StoreError
 from hetertrain_core.base.logging import get_logger
 from hetertrain_core.identity.security import write_private
@@ -51,6 +58,8 @@ BODY_SECONDS = 60.0
 SHUTDOWN_SECONDS = 10
 REQUESTS_MAX = 16
 """Authenticated requests under way. Each may hold a body and some vectors."""
+ISSUER = "Heter-Train key holder"
+_VALID = datetime(2020, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)
 
 
 class Service:
@@ -207,3 +216,31 @@ def _listen(settings: KeyHolderSettings) -> socket.socket:
         return socket.create_server((host, port), family=family)
     except OSError as error:
         raise SettingsError(f"cannot listen on {host}:{port}: {error}") from error
+
+
+def write_credential(signing_key: ec.EllipticCurvePrivateKey, path: Path) -> bytes:
+    """Write a new TLS key and its certificate as one PEM file; return the issuer's in DER.
+
+    TLS gets a key of its own, so that no handshake is signed by the key that signs plans.
+
+    Raises:
+        StoreError: the file cannot be written.
+    """
+    key = ec.generate_private_key(ec.SECP256R1())
+    pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    write_private(path, pem + _issue(signing_key, key, "service").public_bytes(Encoding.PEM))
+    return _issue(signing_key, signing_key, ISSUER).public_bytes(Encoding.DER)
+
+
+def _issue(
+    issuer: ec.EllipticCurvePrivateKey, key: ec.EllipticCurvePrivateKey, name: str
+) -> x509.Certificate:
+    builder = x509.CertificateBuilder(
+        issuer_name=x509.Name.from_rfc4514_string(f"CN={ISSUER}"),
+        subject_name=x509.Name.from_rfc4514_string(f"CN={name}"),
+        public_key=key.public_key(),
+        serial_number=x509.random_serial_number(),
+    )
+    builder = builder.not_valid_before(_VALID[0]).not_valid_after(_VALID[1])
+    constraints = x509.BasicConstraints(ca=key is issuer, path_length=None)
+    return builder.add_extension(constraints, critical=True).sign(issuer, hashes.SHA256())

@@ -15,6 +15,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from ipaddress import ip_address
 from pathlib import Path
 
 import uvicorn
@@ -42,7 +43,6 @@ from hetertrain_cloud.control.upkeep.own_certificates import (
 )
 from hetertrain_cloud.http_server import BOUNDED
 from hetertrain_cloud.server import bootstrap
-from hetertrain_cloud.server.console_address import console_url
 from hetertrain_cloud.server.leader.asker import Asker
 from hetertrain_cloud.server.leader.election import Election
 from hetertrain_cloud.server.leader.leader_link import LeaderLink
@@ -58,6 +58,7 @@ from hetertrain_core.protocol.exchanges.reports import LogRequest
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.link_events import Outgoing
 from hetertrain_core.transport import mqtt
+from hetertrain_core.transport.brokers.mosquitto import local_host
 
 SHUTDOWN_SECONDS = 3
 LOOK_SECONDS, BROKER_PATIENCE_SECONDS = 0.2, 10.0
@@ -295,3 +296,28 @@ def run_control(settings: CloudSettings) -> None:
         raise SystemExit(error.exit_code) from error
     if exit_code:
         raise SystemExit(exit_code)
+
+
+def console_url(settings: CloudSettings, port: int) -> str:
+    """Return the console's address, if possible with a host that its certificate names.
+
+    A wildcard such as 0.0.0.0 is no address for a browser. A cloud that listens on one is meant to
+    be reached from other machines, so a public name is preferred to ``localhost``.
+    """
+    own = local_host(settings.listen_host) or "localhost"
+    names = [name for name in settings.host_names if "*" not in name]
+    local = [name for name in names if _is_loopback(name) and name in ("localhost", own)]
+    public = [name for name in names if not _is_loopback(name)]
+    if _is_loopback(settings.listen_host):
+        fitting = local
+    else:
+        fitting = public + local if _is_loopback(own) else public
+    host = next(iter(fitting), own)
+    return f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

@@ -3,6 +3,9 @@ fall-back.
 
 A checkpoint is written to a temporary file, synced, and renamed; its digest stands in its own
 metadata, so that a torn or altered file is noticed and the one before it is used.
+
+A server optimiser's state has a file of its own, whose digest is in its checkpoint, so no copy of a
+model includes it.
 """
 
 from __future__ import annotations
@@ -19,15 +22,16 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
+from safetensors.numpy import load_file
 
 from hetertrain_cloud.store.old_models import old_digest
-from hetertrain_cloud.store.strategy_state import read_state, write_state
 from hetertrain_cloud.store.tensor_file import tensor_file
 from hetertrain_core.base.errors import FormatError, LayoutError, StoreError
 from hetertrain_core.base.logging import get_logger
 from hetertrain_core.learning.layout import ParameterLayout
 from hetertrain_core.learning.strategies import State
 from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.protocol.transfer import content_digest
 from hetertrain_core.storage.database import store_errors
 from hetertrain_core.storage.files import write_whole
 from hetertrain_core.storage.upgrade.formats import MODEL_FORMAT, OLD_MODEL_FORMAT, check_model
@@ -316,3 +320,26 @@ def write_model(
     }
     tensors = layout.unflatten(checkpoint.vector, checkpoint.integers, is_exact=True)
     write_whole(path, tensor_file(tensors | dict(layout.constants), metadata))
+
+
+def write_state(path: Path, state: State) -> str:
+    """Write a state atomically, and return its digest.
+
+    Raises:
+        StoreError: the disk is full or broken.
+    """
+    parts = tensor_file(state, {})
+    write_whole(path, parts)
+    return content_digest(*parts)
+
+
+def read_state(path: Path, digest: str) -> State:
+    """Read what ``write_state`` wrote.
+
+    Raises:
+        StoreError, SafetensorError, OSError: the file is altered, torn or missing.
+    """
+    state = load_file(path)
+    if content_digest(*tensor_file(state, {})) != digest:
+        raise StoreError(f"{path} was altered: its digest is not {digest}")
+    return state

@@ -3,7 +3,7 @@
 import pytest
 
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.server.console_address import console_url
+from hetertrain_cloud.server.service import console_url
 
 EVERYWHERE = "0.0.0.0"  # Nothing listens in this test.
 

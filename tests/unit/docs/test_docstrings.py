@@ -43,8 +43,8 @@ def documented() -> Iterator[tuple[str, ast.AST, str]]:
     """Yield the name, syntax tree and docstring of everything that is public."""
     nodes = {module: public.parse(module)[1] for module in public.MODULES}
     errors = {
-        each.name: public.Definition("hetertrain.errors", each)
-        for each in public.parse("hetertrain.errors")[1].body
+        each.name: public.Definition("hetertrain_core.base.errors", each)
+        for each in public.parse("hetertrain_core.base.errors")[1].body
         if isinstance(each, ast.ClassDef)
     }
     for name, each in (errors | DEFINITIONS).items():

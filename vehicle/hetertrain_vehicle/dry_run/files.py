@@ -6,9 +6,15 @@ deviation of the file's outputs counts too.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
+from hashlib import sha256
 from math import isfinite, isnan, nan
 from pathlib import Path
+
+from safetensors.torch import load_file
+from torch import nn
 
 from hetertrain._export import GRAPH, GRAPHS, WEIGHTS
 from hetertrain._export.file_figures import CAUSES, UNMEASURED, WORSE, can_run, worsening
@@ -22,13 +28,14 @@ from hetertrain._sandbox.file_comparison import (
     on_calls,
 )
 from hetertrain._sandbox.scoring import Score, differing, figures, headline_of
-from hetertrain._task import Task
+from hetertrain._task import Task, build_model, read_tensors
 from hetertrain._task.failures import cause_of
 from hetertrain._task.lightning.transfer import UndoneTransfers
+from hetertrain._task.tensors import StateArrays
 from hetertrain_core.base.acceptance import Finding, suspicion
 from hetertrain_core.base.errors import TaskError
+from hetertrain_core.learning.layout import Array
 from hetertrain_vehicle.dry_run.rebuilt import Located, Rebuilt
-from hetertrain_vehicle.dry_run.release import inspect_release
 
 OTHER_FILE = "a release's file may not have the stated metrics"
 """How each finding about a compared file begins."""
@@ -196,3 +203,30 @@ def _loss(task: Task, plain: Score, scored: Score) -> float:
     ):
         return nan
     return worsening(headline, plain.metrics, scored.metrics, plain.examples or 0)
+
+
+def inspect_release(task: Task, version: nn.Module, folder: Path) -> list[Finding]:
+    """Return the findings about the files in ``folder``, which were exported from ``version``.
+
+    ``task`` is a new task object, with which the untrained model is built.
+    """
+    if type(task).export is Task.export:
+        return []
+    with suppress(Exception):  # An export may write other formats only.
+        written = _digests(StateArrays(load_file(folder / WEIGHTS)))
+        trained = _digests(read_tensors(version))
+        untrained = _digests(read_tensors(build_model(task, None)))
+        if written & (untrained - trained) and not written & (trained - untrained):
+            text = (
+                "export writes untrained weights, so a release would not have the metrics that it "
+                "states"
+            )
+            remedy = "Export the argument 'model', and keep an averaged copy as its submodule"
+            return [Finding("release_differs", text, remedy)]
+    return []
+
+
+def _digests(tensors: Mapping[str, Array]) -> set[bytes]:
+    """Leave out vectors and zeros, which unrelated layers may have in common."""
+    matrices = (each for each in tensors.values() if each.ndim > 1 and each.any())
+    return {sha256(each.tobytes()).digest() for each in matrices}

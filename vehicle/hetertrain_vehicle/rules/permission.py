@@ -2,6 +2,9 @@
 
 The rules are the job's and the owner's (``rules.eligibility``), over what the vehicle knows of
 itself (``signals``); what may be used up is the owner's alone (``budgets``).
+
+A pinned vehicle follows only some of a job's rules. Its heartbeat shows whether they hold, so a
+cloud that may choose any rule could read any signal by bisection.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from fnmatch import fnmatchcase
 
 from hetertrain._data.live.table import POSITION, Position, SignalsHeard, SignalTable
 from hetertrain_core.link.uplink.received import ReceivedBytes
@@ -27,7 +31,6 @@ from hetertrain_core.protocol.rules.eligibility import (
 )
 from hetertrain_vehicle.rules.allowance import Transfers
 from hetertrain_vehicle.rules.budgets import BudgetLedger
-from hetertrain_vehicle.rules.job_rules import forbidden_signal
 from hetertrain_vehicle.rules.network_type import network_type
 
 
@@ -211,3 +214,16 @@ def _read_like(text: str, expected: Value) -> Value:
     except ValueError:
         return text
     return number if math.isfinite(number) else text
+
+
+def forbidden_signal(rule: Rule, allowed: Sequence[str]) -> str:
+    """Return the first signal that a job's rule may not use as it does; empty: there is none.
+
+    ``allowed``: the owner's patterns of signals that jobs may use beyond ordinary conditions.
+    """
+    for condition in rule.conditions:
+        name = condition.signal
+        is_allowed = any(fnmatchcase(name, pattern) for pattern in allowed)
+        if not (is_allowed or condition.is_ordinary):
+            return name
+    return ""

@@ -1,15 +1,22 @@
 """``hetertrain login``: keeps the control plane's address, its authority and an API token in one
 file of mode 0600, for the operator's commands; environment variables come first.
+
+With single sign-on, the user signs in with any browser, and pastes the one-time code that it shows.
+The terminal opens no port, so this also works over SSH. As in PKCE, the code is useless without a
+random verifier that only this process knows.
 """
 
 from __future__ import annotations
 
 import argparse
 import getpass
+import hashlib
 import json
 import os
 import re
+import secrets
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -18,7 +25,6 @@ from hetertrain._cli.table import print_json
 from hetertrain_cloud import schemas
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import as_sent, parse
-from hetertrain_cloud.operator.access.sso_login import sign_in
 from hetertrain_cloud.operator.answers import reading_answers
 from hetertrain_cloud.operator.transport import Client
 from hetertrain_core.base.config import read_text
@@ -239,3 +245,39 @@ def add_login_arguments(parser: argparse.ArgumentParser) -> None:
         "--authority-fingerprint", help="its SHA-256, as from `openssl x509 -fingerprint -sha256`"
     )
     parser.add_argument("--days", type=int, default=30, help="how long to stay logged in (30)")
+
+
+def sign_in(client: Client, *, again: bool = False) -> None:
+    """Give a client a session by single sign-on.
+
+    Args:
+        client: a client without an API token.
+        again: make the provider ask for credentials even if the browser has a session there.
+
+    Raises:
+        ControlError: the control plane has no single sign-on, or refuses the code.
+        CredentialError: no code was entered.
+    """
+    issuer = client.send(routes.show_provider()).issuer
+    verifier = secrets.token_urlsafe(32)
+    challenge = hashlib.sha256(verifier.encode()).hexdigest()
+    link = f"{client.http.url}/sso/login?{'again=1&' if again else ''}challenge={challenge}"
+    sys.stderr.write(
+        f"To sign in at {printable(issuer)}, open this link in a browser on any machine:\n\n"
+        f"  {link}\n\nPaste the code that the browser shows: "
+    )
+    sys.stderr.flush()
+    _open_browser(link)
+    if not (code := sys.stdin.readline().strip()):
+        raise CredentialError("no code was entered; a program without a user needs an API token")
+    client.send(routes.log_in_with_code(body={"code": code, "verifier": verifier}))
+
+
+def _open_browser(link: str) -> None:
+    import webbrowser
+
+    # Without a display, Python would start a text browser in this terminal.
+    has_display = sys.platform != "linux" or {"DISPLAY", "WAYLAND_DISPLAY"} & os.environ.keys()
+    if has_display and sys.stdin.isatty():
+        # Some launchers return only when the browser is closed.
+        threading.Thread(target=webbrowser.open, args=(link,), daemon=True).start()

@@ -19,7 +19,6 @@ from hetertrain_core.codec.planes import PlaneSource
 from hetertrain_core.learning.tiers import Tier
 from hetertrain_core.link.bursts import Bursts, ContentOffer
 from hetertrain_core.link.downlink.difference import SettledTensors
-from hetertrain_core.link.downlink.readers import Readers
 from hetertrain_core.protocol.model import Checkpoint
 
 FLOAT_BYTES = 4
@@ -28,6 +27,35 @@ REBUILD_SHARE = 0.15
 PINNED_MAX = 3
 VersionKey = tuple[str, int, int]
 """Run, version, and number of a gateway's own model on it; 0: the cloud's."""
+ABSENT_SECONDS = 3 * 86_400.0
+"""Such a node still counts for so long after it was last heard. A parked one then finds
+differences that it can read, and needs no whole model for each trip."""
+
+
+@dataclass(slots=True)
+class Readers:
+    """The nodes that read only version 1, as the protocol permits. A broadcast has to suit them."""
+
+    _heard_at: dict[str, float] = field(default_factory=dict)
+    """When each was last heard, the earliest first."""
+
+    @property
+    def are_current(self) -> bool:
+        """Whether there are none."""
+        return not self._heard_at
+
+    def add(self, node: str, now: float) -> None:
+        """Note that such a node was heard; call ``forget`` first."""
+        self._heard_at[node] = now
+
+    def forget(self, node: str, now: float) -> None:
+        """Forget a node, and all that have been absent for long."""
+        self._heard_at.pop(node, None)
+        while (
+            self._heard_at
+            and self._heard_at[first := next(iter(self._heard_at))] < now - ABSENT_SECONDS
+        ):
+            del self._heard_at[first]
 
 
 @dataclass(slots=True)

@@ -195,7 +195,7 @@ def test_an_agent_answers_in_a_process_and_loads_none_of_its_code(tmp_path):
     assert unpack_as(Reply, ended.get(timeout=WAIT_SECONDS).output).report
     code = (
         "import sys, hetertrain_vehicle.cli, hetertrain_vehicle.agent\n"
-        "assert not {'hetertrain.tables', 'hetertrain_core.privacy.plan'} & sys.modules.keys()"
+        "assert not {'hetertrain._data.tables', 'hetertrain_core.privacy.plan'} & {*sys.modules}"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=WAIT_SECONDS)
 
