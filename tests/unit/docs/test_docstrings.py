@@ -101,6 +101,7 @@ def test_each_public_function_describes_exactly_its_parameters() -> None:
 
 def test_an_editor_finds_the_definition_that_a_lazy_export_loads() -> None:
     loaded = {name: getattr(hetertrain, name).__module__ for name in hetertrain.__all__}
+    del loaded["HetertrainError"]  # Errors name their public module.
     assert {name: DEFINITIONS[name].module for name in loaded} == loaded
 
 

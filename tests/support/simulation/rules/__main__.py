@@ -1,6 +1,6 @@
 """Switch each learning rule off in its case, and print how much worse the fleet then does.
 
-A run of all rules with the default seeds also rewrites the tables in core/recipe.md. Finished runs
+A run of all rules with the default seeds also rewrites the tables in recipe.md. Finished runs
 are kept in build/rules, so an interrupted command resumes. The status is 1 if a rule does not pay.
 """
 
@@ -17,7 +17,7 @@ from tests.support.simulation.rules.cases import FIGURES
 from tests.support.simulation.rules.gains import GAIN_MIN, Runs, change, pays
 from tests.support.simulation.rules.table import ALL, RULES
 
-PAGE = ROOT / "shared" / "hetertrain" / "core" / "recipe.md"
+PAGE = ROOT / "shared/hetertrain_core/learning/recipe.md"
 SEEDS = [201, 202, 203]
 HEAD = """| rule | case | figure | without the rule | range | what the rule costs |
 |---|---|---|--:|---|---|"""

@@ -12,7 +12,15 @@ from tests.support.simulation.rules.cases import CASES, COSTLY
 
 GAIN_MIN = 1.02
 """A rule pays if its figure is at least this many times as high without it."""
-_SOURCES = "shared/hetertrain_core", "vehicle/hetertrain_vehicle/trainer", Path(__file__).parent
+_SOURCES = (
+    "shared/hetertrain_core",
+    "cloud/hetertrain_cloud/aggregator",
+    "cloud/hetertrain_cloud/decisions",
+    "edge/hetertrain_edge/updates",
+    "vehicle/hetertrain_vehicle/trainer",
+    "vehicle/hetertrain_vehicle/worker",
+    Path(__file__).parent,
+)
 
 
 class Runs:

@@ -35,7 +35,12 @@ from hetertrain_core.transport import mqtt
 from tests.support.builders import SIZE, make_aggregator, make_checkpoint, make_update, refusal
 from tests.support.paths import ROOT
 
-SHARED = ROOT / "shared/hetertrain"
+CORE = ROOT / "shared/hetertrain_core"
+READERS = """
+    protocol/frames.py protocol/transfer.py protocol/exchanges/*.py evaluation/messages.py
+    identity/signing.py link/downlink/*.py link/private_reports.py link/outdated.py
+"""
+"""The modules that read frames for an aggregator."""
 
 
 class Book:
@@ -151,8 +156,8 @@ def test_every_reason_is_explained() -> None:
     literal = re.compile(r'FrameError\(\s*"([a-z_]+)"')
     frames = {
         f"frame_{reason}"
-        for path in (*SHARED.glob("wire/**/*.py"), SHARED / "core/frames.py")
-        if path.parent.name != "node"  # a node's end
+        for pattern in READERS.split()
+        for path in CORE.glob(pattern)
         for reason in literal.findall(path.read_text(encoding="utf-8"))
     }
     assert {"frame_signature", "frame_chunk"} <= frames

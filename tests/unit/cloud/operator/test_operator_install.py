@@ -39,7 +39,8 @@ sys.exit(cli.main("job create fuel fuel/job.toml --task fuel/task.py".split()))
 
 def our_imports() -> set[str]:
     """Return our modules that the operator's code imports, in functions too."""
-    files = (ROOT / "cloud" / "hetertrain_cloud" / "operator").glob("*.py")
+    found = (ROOT / "cloud" / "hetertrain_cloud" / "operator").rglob("*.py")
+    files = [file for file in found if "template" not in file.parts]
     nodes = [node for file in files for node in ast.walk(ast.parse(file.read_text()))]
     names = {node.module for node in nodes if isinstance(node, ast.ImportFrom)}
     names |= {a.name for node in nodes if isinstance(node, ast.Import) for a in node.names}

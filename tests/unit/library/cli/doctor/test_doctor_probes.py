@@ -132,7 +132,7 @@ def test_a_vehicle_that_is_not_meant_to_train_is_sound(tmp_path, monkeypatch, ne
 
 
 def test_a_vehicle_that_has_yet_to_record_is_sound(tmp_path: Path) -> None:
-    task = str(Path(hetertrain_cloud.__file__).parent / "operator/template/signals/task.py")
+    task = str(Path(hetertrain_cloud.__file__).parent / "operator/new/template/signals/task.py")
     found = finding(
         "task", tmp_path, job="air", task=task, signals="file:signals.json", record_signals=("*",)
     )
