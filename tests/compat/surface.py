@@ -20,8 +20,11 @@ from unittest.mock import MagicMock, patch
 
 Tree = dict[str, "Tree"]
 REQUIRED = "(required)"
-MADE_BY_US = ("Checkpoint", "Session")
-"""Users get these and never construct them, like the classes that no ``__all__`` has."""
+MADE_BY_US = """
+    Checkpoint ClassCorrection Correction Finding Frames Log Outcome Released Row Session Shadow
+    Signal Skipped Status Table TargetWindows Trip Trips Windows
+"""
+"""Users get these classes, and never construct them."""
 PROTOCOLS = {".__enter__", ".__iter__"}
 
 
@@ -49,10 +52,9 @@ def exports() -> Tree:
     tree: Tree = {}
     for module, name, text in documented():
         value, key = getattr(import_module(module), name), f"{module}.{name}"
-        is_made_by_us = name in MADE_BY_US or name not in getattr(
-            import_module(module), "__all__", ()
+        tree[key] = (
+            {} if name in MADE_BY_US.split() or module == "hetertrain.errors" else parameters(value)
         )
-        tree[key] = {} if is_made_by_us else parameters(value)
         if inspect.isclass(value):
             shown = {f".{word}" for word in re.findall(r"[`.](\w+)", text)} | PROTOCOLS
             tree[key] |= {name: each for name, each in members(value).items() if name in shown}
@@ -67,8 +69,9 @@ def documented() -> Iterator[tuple[str, str, str]]:
         if name.startswith("hetertrain."):
             yield from ((name, each, text) for each in import_module(name).__all__)
         else:
-            home = re.search(r"Defined in `(.+?)`", text)
-            yield home[1] if home else "hetertrain", name, text
+            yield "hetertrain", name, text
+            if name == "Row":  # The examples of 0.9.0 import it from there.
+                yield "hetertrain.tables", name, text
     errors = (reference / "errors.md").read_text("utf-8")
     for name in sorted(set(re.findall(r"`([A-Z]\w+Error)`", errors))):
         if hasattr(import_module("hetertrain.errors"), name):

@@ -29,10 +29,9 @@ __all__ = ["fleet", "processes"]
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
 needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
 APPLICATION = """
-import pathlib, sys, time
-from hetertrain._inference.released import find_release
+import sys, time, hetertrain
 while True:
-    model = find_release(pathlib.Path(sys.argv[1]))
+    model = hetertrain.release("slope", folder=sys.argv[1])
     if model is not None:
         model.report(error=0.1)
     print(0 if model is None else model.manifest["number"], flush=True)
@@ -46,7 +45,7 @@ def wait_for_release(processes: Processes, cars: dict[str, Release], number: int
     """Wait until each car's application, which keeps running, uses this release; 0: none."""
     for car, release in cars.items():
         if f"app-{car}" not in processes.started:
-            folder = processes.directory / car / "state" / car / "releases" / "slope"
+            folder = processes.directory / car / "state" / car / "releases"
             processes.start(f"app-{car}", release, "-c", APPLICATION, folder)
 
     def is_in_use(car: str) -> bool:

@@ -19,8 +19,8 @@ OLD_FLEET = """
 import sys
 from pathlib import Path
 sys.path.insert(0, sys.argv[1])  # The helpers of that release's own tests.
-from hetertrain_core.protocol.frames import pack, unpack
-from hetertrain_core.protocol.messages import NodeState
+from hetertrain.core.frames import pack, unpack
+from hetertrain.core.messages import NodeState
 from tests.support.cloud.control import control_plane
 from tests.support.cloud.rollouts import Cloud
 from tests.support.nodes.car import Car
@@ -57,7 +57,7 @@ OLD_CLOUD = """
 import sys
 from pathlib import Path
 sys.path.insert(0, sys.argv[1])
-from hetertrain_core.protocol.frames import unpack
+from hetertrain.core.frames import unpack
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from tests.support.cloud.control import control_plane
 
@@ -71,8 +71,8 @@ OLD_AGENT = """
 import sys
 from pathlib import Path
 sys.path.insert(0, sys.argv[1])
-from hetertrain_core.protocol.frames import unpack
-from hetertrain._inference.released import find_release
+from hetertrain.core.frames import unpack
+from hetertrain.ota.released import find_release
 from tests.support.nodes.car import Car
 
 for order in sys.argv[4:]:

@@ -44,7 +44,7 @@ GUIDES = {
 def page() -> Iterator[str]:
     """Yield the page's blocks."""
     yield INTRODUCTION
-    exported, definitions = public.exported(), public.definitions()
+    definitions = public.definitions()
     names = sorted(definitions, key=str.lower)
     repeats = Repeats()
     for module in public.MODULES:
@@ -53,9 +53,9 @@ def page() -> Iterator[str]:
         if prefix:
             yield f"## {code(module)}"
             yield from _docstring(module, public.parse(module)[1], repeats)
-        yield " · ".join(link(name) for name in own if name in exported)
+        yield " · ".join(link(name) for name in own)
         for name in own:
-            yield from _section(name, definitions[name], repeats, is_exported=name in exported)
+            yield from _section(name, definitions[name], repeats)
 
 
 def split_example(docstring: str) -> tuple[str, str]:
@@ -64,9 +64,7 @@ def split_example(docstring: str) -> tuple[str, str]:
     return text, textwrap.dedent("".join(example))
 
 
-def _section(
-    name: str, definition: public.Definition, repeats: Repeats, *, is_exported: bool
-) -> Iterator[str]:
+def _section(name: str, definition: public.Definition, repeats: Repeats) -> Iterator[str]:
     source, _ = public.parse(definition.module)
     heading = "###" if "." in name else "##"
     yield f"{heading} {code(name)}"
@@ -74,8 +72,6 @@ def _section(
         yield _signature(definition.node, source)
     elif bases := [each for each in map(ast.unparse, definition.node.bases) if each != "ABC"]:
         yield f"Subclass of {codes(bases)}."
-    if not is_exported:
-        yield f"Defined in {code(definition.module)}."
     yield from _docstring(name, definition.node, repeats)
     attributes = [
         (code(_declaration(attribute, node, source)), prose(text))

@@ -105,15 +105,17 @@ def exported() -> dict[str, Definition]:
 
 
 def definitions() -> dict[str, Definition]:
-    """Return the exports, and all classes that their results and attributes lead to."""
+    """Return the exports, which must include all classes that their results and attributes have.
+
+    Raises:
+        ValueError: users can get a class that they cannot import.
+    """
     found = exported()
-    waiting = list(found.values())
-    while waiting:
-        for each in waiting.pop().returned():
-            if each not in found.values():
-                assert each.node.name not in found, "two public classes share a name"
-                found[each.node.name] = each
-                waiting.append(each)
+    for name, definition in found.items():
+        if hidden := [
+            each.node.name for each in definition.returned() if each not in found.values()
+        ]:
+            raise ValueError(f"export {hidden[0]} from hetertrain, because {name} leads to it")
     return found
 
 

@@ -114,6 +114,9 @@ def find_task(reference: str) -> type[Task]:
                 module = importlib.import_module(f"{module.__name__}.{TASK_MODULE}")
         task_class = getattr(module, class_name) if class_name else _only_task(module)
     except ModuleNotFoundError as error:
+        if str(error.name).startswith("hetertrain."):  # No installation would help.
+            text = f"there is no module {error.name}: import its classes from hetertrain itself"
+            raise TaskError(f"task {reference!r} cannot be imported: {text}").data_free() from None
         raise TaskError(f"task_unsupported: {error.name} is missing").data_free() from error
     except (ImportError, AttributeError) as error:
         raise TaskError(f"task {reference!r} cannot be imported: {error}").data_free() from error

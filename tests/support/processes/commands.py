@@ -40,6 +40,11 @@ OWN_MODULES = """
     hetertrain_cloud.aggregator.service hetertrain_edge.service hetertrain_vehicle.agent
     hetertrain_vehicle.trainer.process.trainer_process hetertrain_vehicle.trainer.trainer
 """
+EARLIER_MODULES = """
+    hetertrain.cli hetertrain.logging hetertrain.identity.enrolment hetertrain.client
+    hetertrain_vehicle.training.trainer_process hetertrain_vehicle.training.trainer
+"""
+"""Where earlier releases have those of ``OWN_MODULES`` that have moved."""
 QUERY_PAUSE_SECONDS = 0.15
 """About as long as a process takes to start, so that waits do not ask the cloud more often."""
 _ENVIRONMENT = dict(os.environ)
@@ -74,7 +79,7 @@ class Forked(subprocess.Popen):
 
 def run(arguments: Sequence[str], env: Mapping[str, str]) -> subprocess.CompletedProcess[str]:
     """Run ``hetertrain ARGUMENTS`` to its end."""
-    return run_program([HETERTRAIN, *map(str, arguments)], env=env)
+    return run_program([*program_for(env), *map(str, arguments)], env=env)
 
 
 class Queries:
@@ -123,10 +128,25 @@ def run_program(command: Sequence[str | Path], **options) -> subprocess.Complete
 
 def server_for(environment: Mapping[str, str] = os.environ) -> socket.socket | None:
     """Return the server with this environment's code, or None if it customises Python's start."""
-    paths = [Path(each) for each in environment.get("PYTHONPATH", "").split(os.pathsep)]
-    if any((path / "sitecustomize.py").exists() for path in paths if path != SITE):
+    if any((path / "sitecustomize.py").exists() for path in _paths(environment) if path != SITE):
         return None
-    return _server(next((path.parent for path in paths if (path / "hetertrain").is_dir()), ROOT))
+    return _server(_tree(environment))
+
+
+def program_for(environment: Mapping[str, str]) -> list[str | Path]:
+    """Return the command ``hetertrain``. The installed script fits only today's modules."""
+    return (
+        [HETERTRAIN] if _tree(environment) == ROOT else [sys.executable, "-P", "-m", "hetertrain"]
+    )
+
+
+def _paths(environment: Mapping[str, str]) -> list[Path]:
+    return [Path(each) for each in environment.get("PYTHONPATH", "").split(os.pathsep)]
+
+
+def _tree(environment: Mapping[str, str]) -> Path:
+    """Return the checkout or the release whose code this environment imports."""
+    return next((p.parent for p in _paths(environment) if (p / "hetertrain").is_dir()), ROOT)
 
 
 @cache
@@ -136,8 +156,7 @@ def _server(tree: Path) -> socket.socket:
     if tree != ROOT:
         path = os.pathsep.join(map(str, (*(tree / part for part in PARTS), SITE)))
         environment = environment | {"PYTHONPATH": path}
-        # An earlier release has some of the modules elsewhere, and imports those when needed.
-        modules = [name for name in modules if _has_module(tree, name)]
+        modules = [name for name in (*modules, *EARLIER_MODULES.split()) if _has_module(tree, name)]
     arguments = ["-P", fork_server.__file__, *modules]
     with _connected() as (ours, theirs), Path(os.devnull).open("wb") as nowhere:
         streams = fork_server.streams(theirs.fileno(), nowhere.fileno(), -1)

@@ -40,6 +40,7 @@ _WITH_CHILDREN = {"cloud", "shard", "demo", "edge", "gateway", "vehicle", "try",
 _WITH_GRANDCHILDREN = {"cloud", "edge", "gateway"}
 """The children of these commands, such as aggregators, also get a server for their own children."""
 _TASK_PROGRAMS = ("hetertrain_core.base.startup", "hetertrain._sandbox.task_process")
+_TASK_PROGRAMS += ("hetertrain.startup", "hetertrain.ota.task_process")  # of earlier releases
 # In a server that was itself forked, os.execv is already replaced.
 _fork_exec, _execv = subprocess._fork_exec, posix.execv
 _SET_CHILD_SUBREAPER, _GET_CHILD_SUBREAPER = 36, 37

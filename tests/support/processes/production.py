@@ -27,7 +27,6 @@ from hetertrain_core.transport import mqtt
 from tests.support.cloud.control import PASSWORD
 from tests.support.paths import ROOT
 from tests.support.processes import commands
-from tests.support.processes.commands import HETERTRAIN
 from tests.support.processes.stepping import INITIAL, Steps
 from tests.support.programs import need_mosquitto
 from tests.support.servers.mosquitto import Mosquitto
@@ -199,7 +198,7 @@ class Production:
 
     def spawn(self, name: str, *arguments: str, pass_fds: tuple[int, ...] = ()) -> None:
         """Start a part."""
-        command = [HETERTRAIN, *arguments]
+        command = [*commands.program_for(self.environment), *arguments]
         with (self.directory / f"{name}.log").open("ab") as log:
             start = subprocess.Popen if name in self.cold else commands.Forked
             self.processes[name] = start(

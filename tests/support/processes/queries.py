@@ -10,7 +10,7 @@ import sys
 import traceback
 from contextlib import redirect_stderr, redirect_stdout
 
-from hetertrain._cli import main
+from hetertrain.__main__ import main
 
 if __name__ == "__main__":
     for line in sys.stdin:

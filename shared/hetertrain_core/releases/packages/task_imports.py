@@ -22,7 +22,11 @@ _NEVER_TRUE = (
 """Conditions under which an imported module runs nothing."""
 _IMPORTERS = ("importlib.import_module", "import_module", "__import__")
 _ON_EVERY_VEHICLE = frozenset(("hetertrain", "numpy", "torch", *sys.stdlib_module_names))
-_NEWER_NAMES = {"hetertrain.read_columns": "hetertrain>=0.10.0.dev0"}
+_NEWER_EXPORTS = """
+    ClassCalibration ClassCorrection Correction Finding Frames Log OldModel Outcome Released Row
+    Shadow Signal Skipped Status Table TargetWindows Trip Trips Windows read_columns
+"""
+_NEWER_NAMES = {f"hetertrain.{name}": "hetertrain>=0.10.0.dev0" for name in _NEWER_EXPORTS.split()}
 """What the oldest supported vehicles lack, and the requirement that says so."""
 _TRAINING_METHODS = ("__init__", "model", "train_batches", "optimizer", "local_step")
 
