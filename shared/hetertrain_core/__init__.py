@@ -1,8 +1,8 @@
-"""The state machines of training, and the algebra that merges.
+"""The internals that the library, the cloud, gateways and vehicles have in common.
 
-A machine takes one event and the time, and returns a ``Ready``: what to store, what to send, and
-when to wake it. It does no IO and has no clock. Its driver does the rest. This is the whole loop
-around the cloud's ``Aggregator``::
+A state machine takes one event and the time, and returns a ``Ready``: what to store, what to send,
+and when to wake it. It does no I/O and has no clock. Its driver does the rest. This is the whole
+loop around the cloud's ``Aggregator``::
 
     for record in journal:                 # after a restart: the same sums, bit for bit
         machine.replay(record)
@@ -27,6 +27,8 @@ The loop around a vehicle's ``Worker`` is the same, but its ``Ready`` has an upd
 then send, and steps to train. The real drivers are the files ``driver.py`` of the three parts. They
 let work go ahead of a slow disk, so that only the verdicts wait for it (``storage.store``).
 
-Read ``algorithm`` first: it has the learning method, whose numbers are in ``recipe``. Then
+Read ``learning.algorithm`` first: it has the learning method, whose numbers are in ``recipe``. Then
 ``aggregation.update`` says what an update is, and how updates become a version.
+
+It may import nothing else of the project.
 """

@@ -1,1 +1,4 @@
-"""Benchmarks of the time, memory and traffic that one node needs."""
+"""Benchmarks of the time, memory and traffic that one node needs.
+
+It may import what ``hetertrain_bench`` may.
+"""

@@ -1,1 +1,4 @@
-"""Benchmarks of how well and how fast a fleet learns."""
+"""Benchmarks of how well and how fast a fleet learns.
+
+It may import what ``hetertrain_bench`` may.
+"""

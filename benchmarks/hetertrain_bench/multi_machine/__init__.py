@@ -1,7 +1,9 @@
-"""Does a site meet its targets: exact gradients, a fast plan, little memory and a quick return?
+"""Does a multi-machine node have exact gradients, a fast plan, little memory and a quick return?
 
 The ranks are real processes on this machine. Their layers compute, and their tensors travel over
 TCP; ``padding`` makes both slower. Links have no delay, and step times omit the optimiser.
+
+It may import what ``hetertrain_bench`` may.
 """
 
 from __future__ import annotations

@@ -1,1 +1,4 @@
-"""The parts of ``bench models``: its tasks, its sides in virtual time, and its real processes."""
+"""The parts of ``bench models``: its tasks, its sides in virtual time, and its real processes.
+
+It may import what ``hetertrain_bench`` may.
+"""

@@ -1,1 +1,4 @@
-"""The race against Flower and NVIDIA FLARE that ``hetertrain bench rivals`` runs."""
+"""The race against Flower and NVIDIA FLARE that ``hetertrain bench rivals`` runs.
+
+It may import what ``hetertrain_bench`` may.
+"""

@@ -1,1 +1,4 @@
-"""Benchmarks of the cloud and gateways under the load of a large fleet."""
+"""Benchmarks of the cloud and gateways under the load of a large fleet.
+
+It may import what ``hetertrain_bench`` may.
+"""

@@ -2,6 +2,8 @@
 
 Each module of ``areas`` lists its cases. A case is named ``AREA/CASE``, and its figures are CPU
 time and peak memory over its baseline's in the same run. Wall time is never measured.
+
+It may import what ``hetertrain_bench`` may.
 """
 
 from __future__ import annotations

@@ -6,8 +6,10 @@ the session of whoever looks at it, in process, so that rights and refusals are 
 - ``mount``: NiceGUI's application under the API's, and the gate before it
 - ``client``: sends the typed client's requests in somebody's name
 - ``view``: what a screen is, and the frame around each
-- ``elements``, ``tables``: the parts that screens are made of; their browser side is in ``static``
+- ``widgets``, ``cards``: the parts that screens are made of; their browser side is in ``static``
 - ``screens``: one module a screen
+
+It may import ``forecast`` and the layers below.
 """
 
 from hetertrain_cloud.console.mount import mount_console

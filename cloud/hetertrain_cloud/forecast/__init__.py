@@ -2,4 +2,6 @@
 
 ``schedule`` says when vehicles drive, ``activity`` what the job then asks of them, and ``costs``
 what that comes to. Nothing here runs a task, so it needs neither data nor PyTorch.
+
+It may import ``control``, ``evaluation`` and the layers below.
 """

@@ -2,4 +2,6 @@
 
 ``holder.KeyHolder`` does that in this process, ``service`` offers it over HTTPS, and
 ``client.KeyHolderClient`` reaches that service. Both have the ``interface``.
+
+It may import ``decisions`` and ``http_server``.
 """

@@ -2,6 +2,8 @@
 
 Nothing here imports a server library, because an operator's machine has none. A module loads when
 it is first named, as in ``schemas.jobs``, so a command builds only the models that it reads.
+
+It may import ``key_holder``, ``store`` and the layers below.
 """
 
 from importlib import import_module

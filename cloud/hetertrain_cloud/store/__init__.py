@@ -1,1 +1,4 @@
-"""What the cloud keeps of a job: checkpoints, optimiser state and history."""
+"""What the cloud keeps of a job: checkpoints, optimiser state and history.
+
+It may import ``decisions`` and ``http_server``.
+"""

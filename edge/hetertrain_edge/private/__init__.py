@@ -1,1 +1,4 @@
-"""A gateway's part in private jobs."""
+"""A gateway's part in private jobs.
+
+It may import ``updates`` and the layers below.
+"""

@@ -1,1 +1,4 @@
-"""A data centre's cell: a Mosquitto and a gateway for each job, run by one process."""
+"""A shard or a depot: one process that runs a Mosquitto, and a gateway for each job.
+
+It may import ``service`` and the layers below.
+"""

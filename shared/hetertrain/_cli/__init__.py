@@ -2,6 +2,8 @@
 
 A command's name is one word, or two where it belongs to a group (``job list``). A word may be both
 a command and a group (``vehicle``, ``vehicle enroll``).
+
+It may import ``site``, ``tables`` and the layers below.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Weights are in ``model.safetensors`` only: ``model.onnx`` refers to them there, as far as the
 exporter left them as they are. So a release is not twice as large. Sources: the ONNX
 specification's external data, and the safetensors format.
+
+It may import ``metrics`` and the layers below.
 """
 
 from __future__ import annotations

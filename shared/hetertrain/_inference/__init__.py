@@ -1,4 +1,7 @@
-"""Runs a vehicle's released model in the application's process, without torch."""
+"""Runs a vehicle's released model in the application's process, without torch.
+
+It may import ``_sandbox`` and the layers below.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,9 @@ make the same calls in the same order. ``pipeline`` splits a model over the rank
 splits the batches, and ``join`` connects the node to a job.
 """
 
+# This package is public, so its docstring is for users.
+# It may import ``_inference``, ``_join`` and the layers below.
+
 from hetertrain.site import devices
 from hetertrain.site.plan import Placement, Plan
 from hetertrain_core.base.systems import require_linux

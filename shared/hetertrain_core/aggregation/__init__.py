@@ -1,1 +1,4 @@
-"""The algebra of merging: admission gate, weights, exact sums and the server step."""
+"""Admits, weighs and sums updates, and paces the nodes that send them. Nothing here does I/O.
+
+It may import ``evaluation`` and the layers below.
+"""

@@ -5,6 +5,8 @@ to its next delta, so what a small budget leaves out arrives later (error feedba
 2014; with top-k, "memory": Stich et al. 2018, arXiv 1809.07599). The receiver either decodes
 (``decode``, ``parse``) or adds the payload straight into fixed-point sums (``decode_into``).
 Everything here is a pure function of its arguments: the same delta gives the same bytes.
+
+It may import ``base``.
 """
 
 from hetertrain_core.codec.balance import Tensor

@@ -1,1 +1,4 @@
-"""Evaluation results: metrics, their pooling over nodes, outliers and divergence."""
+"""Pools the metrics of nodes, compares models, and finds outliers. Nothing here does I/O.
+
+It may import ``protocol`` and the layers below.
+"""

@@ -1,1 +1,4 @@
-"""Keys, certificates, enrolment and renewal, and the HTTPS client of the control plane."""
+"""Keys, certificates, enrolment and renewal, and the HTTPS client of the control plane.
+
+It may import ``storage`` and the layers below.
+"""

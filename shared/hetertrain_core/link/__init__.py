@@ -1,1 +1,4 @@
-"""The two ends of a link as drivers see them: the protocol joined to an MQTT connection."""
+"""Both ends of the conversation between a node and its aggregator, and the loop of a service.
+
+It may import ``identity`` and the layers below.
+"""

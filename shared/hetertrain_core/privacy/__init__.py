@@ -5,4 +5,6 @@ cloud adds a batch of ``reports``. The key holder answers once with the sum of t
 noise, which may be correlated over batches (``correlation``). ``accounting`` gives the ε.
 
 Nothing here does I/O. ``cryptography`` is imported on first use, so that an idle agent stays small.
+
+It may import ``link`` and the layers below.
 """

@@ -1,5 +1,4 @@
-"""Code and models over the air: packages, releases, their transfer, and the sandbox.
+"""What the cloud and vehicles both know of packages, releases and their files.
 
-``release``, ``rollout``, ``installation``, ``probation``, ``messages`` and ``release_order`` are
-pure, like ``core``. This file imports nothing, because the sandbox is entered before numpy loads.
+It may import ``privacy`` and the layers below.
 """

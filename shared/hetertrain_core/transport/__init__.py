@@ -1,1 +1,4 @@
-"""Connections: MQTT, the embedded broker, and the pipe between an agent and its trainer."""
+"""Connections and their servers: MQTT, HTTP, pipes between processes, and TLS with a TPM.
+
+It may import ``aggregation`` and the layers below.
+"""

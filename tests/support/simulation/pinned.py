@@ -5,7 +5,7 @@ They use only arithmetic that every processor rounds alike: the synthetic object
 
 After a deliberate change of behaviour, ``python -m tests.support.simulation.pinned`` stores the new
 results. A changed ``model`` of a plain job usually means that a learning rule has changed: see
-"change a learning rule" in CONTRIBUTING.md.
+"Change a learning rule" in docs/contributing/changes.md.
 """
 
 import json

@@ -1,9 +1,11 @@
-"""Finds the mistakes with which a task runs without an error, but learns little or nothing, or
-releases something else than it evaluates.
+"""The dry run of a task. It also finds the mistakes with which a task runs without an error, but
+learns little or nothing, or releases something else than it evaluates.
 
 A finding is an error only if no sound task explains the evidence. An inspection never raises: what
 it cannot examine, it does not judge. A sound task costs two more evaluations, and the steps of a
 short epoch.
+
+It may import ``recording`` and the layers below.
 """
 
 from hetertrain_vehicle.dry_run.attributes import TaskValues

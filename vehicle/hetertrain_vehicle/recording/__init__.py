@@ -1,6 +1,8 @@
 """Records the signals that jobs ask for and the owner allows (docs/how-to/recording.md).
 
 ``orders`` is the agent's side, and loads the rest only in a vehicle that records.
+
+It may import ``releases`` and the layers below.
 """
 
 ERASED = ".erased"

@@ -1,1 +1,4 @@
-"""The trainer, its process, and the agent's supervision of it."""
+"""The trainer, its process, and the agent's supervision of it.
+
+It may import ``driver`` and the layers below.
+"""

@@ -1,1 +1,4 @@
-"""A training node: its state machine, its local model, and its unmerged updates."""
+"""The state machine that decides when a vehicle trains and sends. Nothing here does I/O.
+
+It may import ``running_settings``, ``own_entries`` and the layers below.
+"""

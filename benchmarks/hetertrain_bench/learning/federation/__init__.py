@@ -3,6 +3,8 @@
 ``tasks`` has the data and the models, ``sides`` runs each side, ``tuning`` finds their settings,
 and ``standings`` makes the table. Each finished run is kept (``records``), so a command that is
 repeated computes only what is missing. The method is in ``docs/experiments/learning.md``.
+
+It may import what ``learning`` may.
 """
 
 from __future__ import annotations

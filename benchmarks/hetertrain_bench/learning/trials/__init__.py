@@ -1,1 +1,4 @@
-"""The parts of ``bench fidelity`` that hold ``hetertrain try`` against known answers."""
+"""The parts of ``bench fidelity`` that hold ``hetertrain try`` against known answers.
+
+It may import what ``learning`` may.
+"""

@@ -1,1 +1,4 @@
-"""Does a whole release get the right verdict? A part of ``bench month``; start with ``runs``."""
+"""Does a whole release get the right verdict? A part of ``bench month``; start with ``runs``.
+
+It may import what ``learning`` may.
+"""

@@ -1,0 +1,4 @@
+"""The aggregator's state machine, and the pools that only it keeps. Nothing here does I/O.
+
+It may import what ``aggregator`` may.
+"""

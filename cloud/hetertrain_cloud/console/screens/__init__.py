@@ -1,4 +1,7 @@
-"""The screens, in the order of the menu and of its tabs."""
+"""The screens, in the order of the menu and of its tabs.
+
+It may import what ``console`` may.
+"""
 
 from hetertrain_cloud.console.screens import (
     alerts,

@@ -1,1 +1,4 @@
-"""Jobs: their specification, state, code and models, and the checks on their results."""
+"""Jobs: their specification, state, code and models, and the checks on their results.
+
+It may import ``nodes`` and the layers below.
+"""

@@ -1,1 +1,4 @@
-"""The fleet's nodes: enrolment, heartbeats, events and the census."""
+"""The fleet's nodes: enrolment, heartbeats, events and the census.
+
+It may import ``access``, ``replicas`` and the layers below.
+"""

@@ -1,4 +1,4 @@
-"""Fleet statistics: questions about the vehicles' tables (docs/how-to/statistics.md).
+"""Fleet statistics: queries about the vehicles' tables (docs/how-to/statistics.md).
 
 ::
 
@@ -9,7 +9,9 @@ In each of the first three states it can be ``cancelled``, or have ``failed``.
 Any replica applies an operator's ``rules``. The leader takes ``replies``, and takes the steps that
 need the key holder (``opening``). Each step is one transaction, and can be repeated after a kill.
 
-A question may also evaluate a private job's version (docs/how-to/evaluation.md):
+A query may also evaluate a private job's version (docs/how-to/evaluation.md):
 ``evaluations`` drafts it, ``last_versions`` asks it when a job completes, and ``job_results`` shows
 it with the job.
+
+It may import ``broker``, ``jobs`` and the layers below.
 """

@@ -1,1 +1,4 @@
-"""The leader's periodic tasks."""
+"""The leader's periodic tasks.
+
+It may import ``alerts`` and the layers below.
+"""

@@ -1,0 +1,4 @@
+"""``hetertrain new``, which writes a working task with sample data.
+
+It may import what ``operator`` may.
+"""

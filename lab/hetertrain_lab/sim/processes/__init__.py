@@ -1,4 +1,7 @@
-"""The processes of a simulated fleet: production's drivers, on virtual links and disks."""
+"""The processes of a simulated fleet: production's drivers, on virtual links and disks.
+
+It may import what ``sim`` may.
+"""
 
 from hetertrain_lab.sim.processes.base import (
     CLOUD_SHAPE,

@@ -1,1 +1,4 @@
-"""``doctor``: finds the layer that fails between a node and its fleet."""
+"""``doctor``: finds the layer that fails between a node and its fleet.
+
+It may import what ``_cli`` may.
+"""

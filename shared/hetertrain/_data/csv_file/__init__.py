@@ -4,6 +4,8 @@ The encoding comes from the bytes, separator and header from the first rows, and
 one pass over all rows. Cells stay text. The only change to a cell is a decimal comma that becomes a
 point, where the file leaves no doubt. Rows that a logger did not finish are skipped and counted.
 Time and memory are linear in the size of the file.
+
+It may import what ``_data`` may.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
 """Defines what a signal means, for logs, recordings, the owner's rules and inference alike.
 
-``names`` decides which signal a name selects, ``validity`` which values count, ``timing`` how long
-a sample is held and which row it belongs to, and ``units`` how it is converted. ``can`` applies
-them to the messages of a ``dbc`` file, and ``declaration`` is the input that a task declares.
+``validity`` decides which values count, and ``units`` how they are converted. ``can`` applies them
+to the messages of a ``dbc`` file. The core's ``protocol.signals`` has names, timing and the input
+that a task declares.
 The agent imports parts of this package, so nothing is imported here.
+
+It may import what ``_data`` may.
 """

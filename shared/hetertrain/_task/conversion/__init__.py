@@ -3,6 +3,8 @@
 ``convert.start_from`` is the way in, and needs PyTorch. After ``matching`` tensors, ``growing``
 finds the old place of each entry (``axes``, ``widths``), fills the rest (``filling``), and compares
 both models (``comparing``). These steps learn about the model by running it (``probe``).
+
+It may import what ``_task`` may.
 """
 
 from hetertrain._task.conversion.report import Conversion

@@ -1,1 +1,4 @@
-"""Which nodes are members, and which of them train now."""
+"""Which nodes are members, and which of them train now.
+
+It may import what ``aggregation`` may.
+"""

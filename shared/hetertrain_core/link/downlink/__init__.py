@@ -1,1 +1,4 @@
-"""An aggregator's end of the protocol, in the cloud or in a gateway."""
+"""An aggregator's end of the protocol, in the cloud or in a gateway.
+
+It may import what ``link`` may.
+"""

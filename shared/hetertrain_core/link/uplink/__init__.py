@@ -1,1 +1,4 @@
-"""A node's end of the protocol."""
+"""A node's end of the protocol.
+
+It may import what ``link`` may.
+"""

@@ -1,3 +1,4 @@
-"""What travels between nodes: messages, contents, transfers, and both ends of the conversation.
-Pure, without IO.
+"""The messages of each subject beside training, such as files, queries and renewals.
+
+It may import what ``protocol`` may.
 """

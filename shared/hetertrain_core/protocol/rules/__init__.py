@@ -1,1 +1,4 @@
-"""The rules of jobs and owners: comparisons, eligibility to train, and recording orders."""
+"""The rules of jobs and owners: comparisons, eligibility to train, and recording orders.
+
+It may import what ``protocol`` may.
+"""

@@ -1,0 +1,4 @@
+"""How a task declares its signals: their names, rate and hold time.
+
+It may import what ``protocol`` may.
+"""

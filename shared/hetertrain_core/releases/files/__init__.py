@@ -1,0 +1,4 @@
+"""Compresses, serves and downloads the files of packages and releases.
+
+It may import what ``releases`` may.
+"""

@@ -6,6 +6,8 @@ imported only if there is something to convert. Alembic migrates the control pla
 
 A conversion makes all of its result durable before it removes any original, and each of its steps
 can be repeated. So after a kill or a full disk, the next start completes it.
+
+It may import what ``storage`` may.
 """
 
 from __future__ import annotations

@@ -6,4 +6,6 @@ with it, and ``tls`` starts a ``relay`` for each connection. A child can be kill
 and it has one thread, which version 1.1.1 of OpenSSL's tpm2 provider needs.
 
 A node whose key is an ordinary file imports nothing of this package.
+
+It may import what ``transport`` may.
 """

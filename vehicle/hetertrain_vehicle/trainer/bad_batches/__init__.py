@@ -4,4 +4,6 @@
 does harm, and ``suspects`` finds the one example that spoils its batch in every epoch.
 ``replay`` keeps a step's other batches. ``libraries`` and ``task_attributes`` roll back the state
 outside the model.
+
+It may import what ``trainer`` may.
 """

@@ -1,1 +1,4 @@
-"""A trainer's part in offsetting a classifier's logits; ``learning.classes`` has the cloud's."""
+"""A trainer's part in offsetting a classifier's logits; ``learning.classes`` explains it.
+
+It may import what ``trainer`` may.
+"""

@@ -1,0 +1,4 @@
+"""The screens for accounts, tokens, settings and the audit trail.
+
+It may import what ``screens`` may.
+"""

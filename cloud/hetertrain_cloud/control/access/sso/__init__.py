@@ -5,4 +5,6 @@ takes a browser through the code flow, ``accounts`` maps the resulting identity 
 ``rechecks`` keeps asking the provider whether that user still has access.
 
 No process keeps state between requests, so any replica can serve any step.
+
+It may import what ``access`` may.
 """

@@ -3,6 +3,8 @@
 An operation's id is its handler's name, and its summary is the first clause of that docstring.
 ``terms`` adds the manual's words. ``examples.json`` has one real call of each operation, and
 ``python -m tests.support.cloud.api_tour`` records it again.
+
+It may import what ``api`` may.
 """
 
 from __future__ import annotations
