@@ -1,11 +1,11 @@
-"""The cells of a data centre: which may join under which address, their gateways, and the list that
-vehicles choose from. All of it is in the database, so any replica takes a check-in.
+"""The shards of a data centre: which may join under which address, their gateways, and the list
+that vehicles choose from. All of it is in the database, so any replica takes a check-in.
 
-A cell is a gateway node that enrolled with a claim for cells. For each job that it serves, it gets
-a further gateway node with the same key and the job's labels.
+A shard is a gateway node that enrolled with a claim for shards. For each job that it serves, it
+gets a further gateway node with the same key and the job's labels.
 
-A *depot* is a cell whose vehicles name it. It is never listed, and so never lost. Because it checks
-in rarely, its gateways' heartbeats say how it is. ``depots`` keeps its record.
+A *depot* is a shard whose vehicles name it. It is never listed, and so never lost. Because it
+checks in rarely, its gateways' heartbeats say how it is. ``depots`` keeps its record.
 """
 
 from __future__ import annotations

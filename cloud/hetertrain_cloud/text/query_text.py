@@ -1,4 +1,4 @@
-"""A question in words, for the command line, the plot and the console."""
+"""A query in words, for the command line, the plot and the console."""
 
 from __future__ import annotations
 

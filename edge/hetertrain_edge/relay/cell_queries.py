@@ -1,6 +1,6 @@
-"""Relays the control plane's questions to a cell's own broker: statistics, inventories and logs.
+"""Relays the control plane's queries to a cell's own broker: statistics, inventories and logs.
 
-Vehicles verify the questions themselves, and the control plane repeats its questions, so the
+Vehicles verify the queries themselves, and the control plane repeats its queries, so the
 gateway stores nothing. It also passes on heartbeats of vehicles without a job, which its report on
 the cell leaves out: else nobody would know where to ask them.
 """

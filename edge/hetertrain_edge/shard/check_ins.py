@@ -1,4 +1,4 @@
-"""A cell's side of the control plane: enrols it, checks in, and keeps on its volume all that it
+"""A shard's side of the control plane: enrols it, checks in, and keeps on its volume all that it
 needs to start again without the control plane.
 
 Each check-in costs a TLS handshake. So a depot checks in when it has news, when its uplink returns

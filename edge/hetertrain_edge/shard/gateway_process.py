@@ -1,4 +1,4 @@
-"""One of a cell's gateways as the cell sees it: started, restarted with backoff, and stopped."""
+"""One of a shard's gateways as the shard sees it: started, restarted with backoff, and stopped."""
 
 from __future__ import annotations
 

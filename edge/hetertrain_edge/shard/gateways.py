@@ -1,8 +1,8 @@
-"""Which gateways a cell runs.
+"""Which gateways a shard runs.
 
 One serves the vehicles that have no job, and one each running job. A job that does not run has one
 only while vehicles wait here for its start, or to count its backlog: nobody would take that, and a
-process for each finished job would fill the cell's memory.
+process for each finished job would fill the shard's memory.
 """
 
 from __future__ import annotations

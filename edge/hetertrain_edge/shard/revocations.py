@@ -1,4 +1,4 @@
-"""Ends the sessions of revoked nodes at a cell's broker, which the control plane does not reach.
+"""Ends the sessions of revoked nodes at a shard's broker, which the control plane does not reach.
 
 An ACL only silences a session. As at the cloud's broker, the dynamic security plugin closes it:
 it disconnects a user that it deletes.

@@ -1,4 +1,4 @@
-"""A data centre's cell as a process: runs its broker and gateways, relays the list of cells, and
+"""A shard as a process: runs its broker and gateways, relays the list of shards, and
 drains.
 
 ::
@@ -11,7 +11,7 @@ drains.
 After SIGTERM it ends once it is drained, or at its deadline. Drained by an operator it keeps
 running, since whatever started it would only start it again.
 
-A depot's vehicles have nowhere else to go. So it needs no list of cells, and ends at once after
+A depot's vehicles have nowhere else to go. So it needs no list of shards, and ends at once after
 SIGTERM.
 """
 

@@ -1,4 +1,4 @@
-"""What can be set for a cell, and where its files are."""
+"""What can be set for a shard, and where its files are."""
 
 from __future__ import annotations
 

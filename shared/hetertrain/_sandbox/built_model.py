@@ -1,6 +1,6 @@
 """A task's model as the cloud builds it, and the file with which a job begins.
 
-This runs the task's code, so it belongs into a ``task_process`` or a ``rehearsal``.
+This runs the task's code, so it belongs into a ``task_process`` or a ``dry_run``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Rehearses a task's whole life before it is sent: from building the model to exporting it.
+"""The dry run, which tries a task's whole life before it is sent: from building the model to
+exporting it.
 
 The stages need the vehicle's trainer, and run in ``hetertrain_vehicle.dry_run.stages``. This is
 the caller's side, which imports neither that nor torch.

@@ -1,7 +1,7 @@
 """Runs a task's own code for operators and the cloud, in a process with a sandbox like a vehicle's.
 
 A task describes itself, or its model is built with a job's parameters and older weights, examined
-for a private job, exported for a release, or measured beside that release's files. A ``rehearsal``
+for a private job, exported for a release, or measured beside that release's files. A ``dry_run``
 builds, converts and exports with the same functions.
 """
 

@@ -35,7 +35,7 @@ class ReleaseRecord:
     progress_at: float
     """When it last came closer to a verdict."""
     recent: bytes | None = None
-    """Its last ``field_error.Window``."""
+    """Its last ``production_error.Window``."""
     recent_at: float | None = None
     """When that window was new."""
     is_unchecked: bool = False

@@ -1,4 +1,4 @@
-"""The process of a rehearsal: takes a task through what cloud and vehicle will do with it.
+"""The process of a dry run: takes a task through what cloud and vehicle will do with it.
 
 ``hetertrain._sandbox.dry_run`` starts it, and says what it is asked. A large model is in memory
 about three times: the trainer's, its gradients and one vector. Versions wait in the scratch folder.

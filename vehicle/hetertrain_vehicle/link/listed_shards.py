@@ -1,4 +1,4 @@
-"""Joins a vehicle's ``Roaming`` to its link and its disk: verifies and keeps the list of cells."""
+"""Joins a vehicle's ``Roaming`` to its link and its disk: verifies and keeps the list of shards."""
 
 from __future__ import annotations
 

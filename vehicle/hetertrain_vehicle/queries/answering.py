@@ -1,4 +1,4 @@
-"""Turns a question into a reply, within the owner's rules. As a program, it takes the vehicle's
+"""Turns a query into a reply, within the owner's rules. As a program, it takes the vehicle's
 settings as a line of JSON and then one frame on standard input, and writes the reply's frame.
 
 Whether there is a report, its length and the time that it takes all depend on no data: whatever
@@ -6,7 +6,7 @@ goes wrong with the table, the vehicle reports zeros, and always after ``statist
 That time begins when the reader has loaded, which it does before it is told where the data is.
 
 An evaluation takes two runs. The first writes nothing if the vehicle would answer. The second has
-the command of ``measuring`` as its arguments, and takes the seconds that the question states.
+the command of ``measuring`` as its arguments, and takes the seconds that the query states.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ Measure = Callable[[VehicleSettings, Evaluation], float | None]
 LAST_FAILURE_FILE = "evaluation/last-failure.txt"
 """Says why the last evaluation gave zeros. The log does not, since it may be shared."""
 LOAD_SECONDS = 120.0
-"""For the reader's interpreter and imports. It is part of ``questions.OVERHEAD_SECONDS``."""
+"""For the reader's interpreter and imports. It is part of ``queries.OVERHEAD_SECONDS``."""
 RESERVE_SECONDS = 2.0
 """The reader is killed so long before the answer is due; at most a quarter of the time."""
 _LEAN = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "ARROW_DEFAULT_MEMORY_POOL": "system"}

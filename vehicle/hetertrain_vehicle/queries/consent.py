@@ -1,4 +1,4 @@
-"""What the owner's settings let a question read. The cloud sees a refusal, so nothing here looks
+"""What the owner's settings let a query read. The cloud sees a refusal, so nothing here looks
 at the vehicle's data.
 """
 

@@ -1,4 +1,4 @@
-"""Shell patterns for the files of a data folder: the owner's, and those of questions."""
+"""Shell patterns for the files of a data folder: the owner's, and those of queries."""
 
 from __future__ import annotations
 

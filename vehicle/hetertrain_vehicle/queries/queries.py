@@ -1,4 +1,4 @@
-"""The agent's part in fleet statistics: verifies questions, has them answered one at a time beside
+"""The agent's part in fleet statistics: verifies queries, has them answered one at a time beside
 training, and signs the replies. It loads neither the table reader nor the privacy mechanism.
 
 An evaluation is first put to the budget. If it would be answered, it waits in ``QueryEvaluations``,

@@ -1,4 +1,5 @@
-"""Carries out a training order: on a vehicle, in the simulator, in ``try`` and in the dry run."""
+"""Carries out a trainer's command: on a vehicle, in the simulator, in ``try`` and in the dry
+run."""
 
 from __future__ import annotations
 

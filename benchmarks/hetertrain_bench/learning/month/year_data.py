@@ -1,7 +1,7 @@
 """The trips of the simulated year: generated ones, or a table's, ordered by temperature.
 
 Day 0 is the job's first, in early July. An example is one minute of driving, with the inputs and
-the scaling of ``month_tasks``.
+the scaling of ``tasks``.
 """
 
 from __future__ import annotations

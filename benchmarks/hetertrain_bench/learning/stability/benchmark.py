@@ -2,7 +2,7 @@
 
 Jobs have their defaults. FedAvg chooses its local work for each case on a seed of its own, and is
 scored by the better of its averaged and its newest model. Figures are medians over the other seeds.
-A second part, ``stability_varied``, varies the task and the time of a step instead of the delay.
+A second part, ``varied``, varies the task and the time of a step instead of the delay.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Fleet statistics: the questions, the dialogs that ask one, and a result with error bars."""
+"""Fleet statistics: the queries, the dialogs that ask one, and a result with error bars."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Claims, enrolment and renewal: how nodes join."""
+"""Enrolment tokens, enrolment and renewal: how nodes join."""
 
 from __future__ import annotations
 

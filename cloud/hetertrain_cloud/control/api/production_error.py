@@ -1,4 +1,4 @@
-"""A release's error in the field over time."""
+"""A release's production error over time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Questions about tables and models, and their results. The rights are those of jobs."""
+"""Queries about tables and models, and their results. The rights are those of jobs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The cells of a data centre: their check-ins, and what operators see and order."""
+"""The shards of a data centre: their check-ins, and what operators see and order."""
 
 from __future__ import annotations
 

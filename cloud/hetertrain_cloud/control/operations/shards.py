@@ -1,4 +1,4 @@
-"""Answers a cell's check-in or removes the cell, and tells the broker about its gateways."""
+"""Answers a shard's check-in or removes the shard, and tells the broker about its gateways."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Private evaluation: the question "evaluate version N", asked by an operator or at a job's end."""
+"""Private evaluation: the query "evaluate version N", asked by an operator or at a job's end."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The leader's step that has a private job's last version evaluated when the job has completed.
 
-The question itself records that this was done, so no restart or other replica repeats it.
+The query itself records that this was done, so no restart or other replica repeats it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The leader's steps that need a key holder: plan a question, open its batch, and end its plan.
+"""The leader's steps that need a key holder: plan a query, open its batch, and end its plan.
 
 No transaction is open while the key holder is called. It answers a repeated call alike, so a step
 that a kill or a change of leader interrupts is simply taken again.

@@ -1,4 +1,4 @@
-"""What operators may do with questions."""
+"""What operators may do with queries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each release's error in the field: its present status, and its history.
+"""Each release's production error: its present status, and its history.
 
 The leader's ``Rollouts`` writes both. Requests, alerts and scrapes only read them, so that none of
 them has to go through the fleet's records.

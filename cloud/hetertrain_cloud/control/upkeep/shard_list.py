@@ -1,4 +1,4 @@
-"""Keeps the list of cells current; part of the leading control plane's upkeep."""
+"""Keeps the list of shards current; part of the leading control plane's upkeep."""
 
 from __future__ import annotations
 

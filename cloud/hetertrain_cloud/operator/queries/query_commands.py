@@ -1,4 +1,4 @@
-"""``stats`` and ``version evaluate``, which ask a question, and the commands for asked ones."""
+"""``stats`` and ``version evaluate``, which ask a query, and the commands for asked ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The rehearsal of ``hetertrain try``. It raises nothing, so that the trial can still measure a
+"""The dry run of ``hetertrain try``. It raises nothing, so that the trial can still measure a
 task that is not ready to be sent. It also runs on machines without a sandbox.
 """
 

@@ -1,5 +1,5 @@
-"""The cells of a data centre as vehicles know them: the control plane's signed list, each
-gateway's presence, and which cell a vehicle prefers.
+"""The shards of a data centre as vehicles know them: the control plane's signed list, each
+gateway's presence, and which shard a vehicle prefers.
 """
 
 from __future__ import annotations

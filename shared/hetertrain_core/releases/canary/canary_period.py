@@ -1,4 +1,4 @@
-"""A release's trial in one vehicle: the evidence, and the verdict that follows from it.
+"""A release's canary period in one vehicle: the evidence, and the verdict that follows from it.
 
 A vehicle applies a fixed limit by itself. With ``current``, or with a detector's counts, one
 vehicle's evidence is too noisy for that. It then sends a comparison (``shadow.Paired``) from which
@@ -7,11 +7,11 @@ its results must decide alone.
 
 All times are powered time: they stand still while the agent does not run. A failure is final. After
 a pass, pairs are collected up to ``PATIENCE`` times the rule's time, and can still show a gross
-miss. From then on, the vehicle only reports its recent error (``field_error``).
+miss. From then on, the vehicle only reports its recent error (``production_error``).
 
-The errors of neighbouring seconds resemble each other, so a trial's own first reports say little
-about its noise. The margin of an early verdict therefore comes from the blocks of time that the
-vehicle has measured under the previous release.
+The errors of neighbouring seconds resemble each other, so a canary period's own first reports say
+little about its noise. The margin of an early verdict therefore comes from the blocks of time that
+the vehicle has measured under the previous release.
 """
 
 from __future__ import annotations

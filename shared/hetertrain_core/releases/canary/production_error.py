@@ -1,4 +1,4 @@
-"""A release's error in the field: each vehicle's recent window, and the fleet's judgement. Pure.
+"""A release's production error: each vehicle's recent window, and the fleet's judgement. Pure.
 
 A vehicle averages its reports in blocks. Its *window* is the mean of the last six blocks, with a
 standard error that follows from the differences between neighbouring blocks. The fleet's error is

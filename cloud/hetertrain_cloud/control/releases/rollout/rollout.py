@@ -6,7 +6,8 @@
         '------------'------------------------------'-> taken_back
 
 Its state is a ``Rollout`` for each release and a ``ReleaseRecord`` for each release and vehicle.
-The driver stores what ``hear`` and ``step`` return before it sends the orders (``release_order``).
+The driver stores what ``hear`` and ``step`` return before it sends the orders
+(``assigned_releases``).
 
 A stage is a share of the vehicles, always the same ones of a release and more with each stage. It
 ends when enough of them have passed the release, and their comparison meets the rule. If too many
