@@ -103,7 +103,7 @@ def test_an_old_job_fixes_batch_norm_when_it_is_told_to_and_may_from_then_on(tmp
         with running(tmp_path, fix_batch_norm=mode) as driver:
             assert driver.machine.batch_norm.mode == mode
             assert not driver.versions.files.description.keeps_batch_norm
-            assert not driver.turns.offsets_classes
+            assert not driver.turns.training.offsets_classes
             cut(driver)
 
     assert replay(tmp_path / JOB, layout()).is_clean

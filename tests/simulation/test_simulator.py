@@ -192,8 +192,8 @@ def test_progress_that_comes_back_after_a_crash_is_found(monkeypatch: pytest.Mon
 def test_an_acknowledgement_before_the_journal_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     handle = Aggregator.handle
 
-    def unjournalled(self, event, now):
-        ready = handle(self, event, now)
+    def unjournalled(self, event, now, view):
+        ready = handle(self, event, now, view)
         return replace(ready, persist=()) if len(ready.persist) == 1 else ready
 
     monkeypatch.setattr(Aggregator, "handle", unjournalled)

@@ -13,8 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain_cloud.aggregator.driver import JobDriver
+from hetertrain_cloud.aggregator.merge.rules import JobRules
 from hetertrain_cloud.evaluation.job import EvaluationSetup
+from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_core.aggregation.bound import Start
+from hetertrain_core.aggregation.pacing.budget import Spending
 from hetertrain_core.aggregation.pacing.turns import Turns
 from hetertrain_core.base.logging import Logger
 from hetertrain_core.identity.signing import Check, Sign
@@ -55,13 +58,20 @@ class Assembly:
     recipe: Recipe = RECIPE
     spill: Spill | None = None
 
+    @property
+    def rules(self) -> JobRules:
+        """The rules of a plain job's aggregator."""
+        return rules_of(self.setup.options, self.recipe, self.tiers)
+
     def plain_driver[D: JobDriver](self, kind: type[D], now: float, **changes: Any) -> D:
         """Recover a plain job. ``changes`` replace arguments of ``kind``, which may raise."""
         options = self.setup.options
         turns = Turns(
-            options.turn_steps(self.recipe), steps_max=options.turn_steps_max(self.recipe)
+            options.turn_steps(self.recipe),
+            steps_max=options.turn_steps_max(self.recipe),
+            recipe=self.recipe,
+            spending=Spending(options.budget(self.layout.size, self.recipe)),
         )
-        turns.spending.budget = options.budget(self.layout.size, self.recipe)
         turns.expect(self.parked, now)
         build = partial(
             kind,
@@ -69,25 +79,20 @@ class Assembly:
             policy=options.sync_policy(),
             weights=options.weight_policy(self.recipe),
             strategy=options.strategy_config(),
-            timings=options.adaptive_timings(),
+            rules=self.rules,
             keep_journal=options.keep_journal,
             new_run=options.new_run,
             generation=options.generation,
             max_versions=options.max_versions,
-            recipe=self.recipe,
             spill=self.spill,
-            fix_batch_norm=options.fix_batch_norm,
-            shares_moments=options.shared_moment != "off",
-            offsets_classes=options.class_offset != "off",
         )
         return build(**self.arguments(turns) | changes)
 
     def arguments(self, turns: Turns | None = None) -> dict[str, Any]:
         """Return the arguments that both kinds of driver take. A private job has no ``turns``."""
-        turns = turns or Turns()
+        turns = turns or Turns(recipe=self.recipe)
         link_terms = self.job, topics.CLOUD_CELL, self.tiers, self.heartbeat_seconds
         downlink = Downlink(*link_terms, sign=self.sign, check=self.check, turns=turns)
-        downlink.broadcaster.recipe = self.recipe
         return {
             "downlink": downlink,
             "layout": self.layout,
@@ -101,3 +106,17 @@ class Assembly:
             "wall_seconds": self.wall_seconds,
             "log": self.log,
         }
+
+
+def rules_of(
+    options: JobOptions, recipe: Recipe = RECIPE, tiers: Mapping[str, Tier] = TIERS
+) -> JobRules:
+    """Return the rules that a job's ``options`` ask for. ``hetertrain try`` uses them too."""
+    return JobRules(
+        timings=options.adaptive_timings(),
+        tiers=tiers,
+        adapts_pace=bool(options.turn_steps(recipe)),
+        fix_batch_norm=options.fix_batch_norm,
+        shares_moments=options.shared_moment != "off",
+        offsets_classes=options.class_offset != "off",
+    )

@@ -20,6 +20,7 @@ from hetertrain_cloud.store.new_version import NewVersion
 from hetertrain_core.aggregation.bound import Start, first_statistics
 from hetertrain_core.aggregation.gate import Gate
 from hetertrain_core.aggregation.momentum import blocks_of
+from hetertrain_core.aggregation.server_step import ServerOptimizer
 from hetertrain_core.aggregation.statistics import FleetStatistics
 from hetertrain_core.base.errors import FrameError
 from hetertrain_core.learning.batch_norm.layers import layers_of
@@ -108,8 +109,7 @@ def restored(stored: Stored, layout: ParameterLayout, recipe: Recipe = RECIPE) -
         layout, stored.checkpoint, config.policy, config.weights, config.run_id, recipe=recipe
     )
     machine.replay(config)
-    machine.optimizer.state = stored.state
-    machine.restore(stored.snapshot)
+    machine.restore(stored.snapshot, stored.state)
     return machine
 
 
@@ -131,23 +131,19 @@ def new_machine(
     first = first_statistics(checkpoint.vector, policy, earlier, start)
     sizes = layout.size, layout.integer_size
     gate = Gate(layout.digest, *sizes, policy.max_lag, run_id, layout.name_at)
-    buffers = layout.buffers()
-    machine = Aggregator(
+    return Aggregator(
         gate=gate,
         policy=policy,
         weights=weights,
         checkpoint=checkpoint,
         statistics={checkpoint.version: first},
         fleet=FleetStatistics.at_start(first, start),
-        buffers=buffers,
+        optimizer=ServerOptimizer(strategy, layout.buffers(), blocks=blocks_of(layout.places)),
         recipe=recipe,
         recipes=RECIPES,
         moments=MomentPool(plan_summary(layout.places)),
         batch_norm=BatchNormWatch(layers_of(layout.places), recipe.batch_norm),
     )
-    machine.optimizer.adopt(strategy)
-    machine.optimizer.blocks = blocks_of(layout.places)
-    return machine
 
 
 def repeat(

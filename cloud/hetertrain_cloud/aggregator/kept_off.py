@@ -8,16 +8,29 @@ This is noted in the job's folder, because an aggregator also runs without a con
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
+from hetertrain_cloud.aggregator.merge.rules import JobRules
 from hetertrain_core.storage.store import Store
 
 KEPT_OFF_NOTE = "kept_off"
 """It holds the names of those options, as a JSON list."""
 _OLD_NOTES = {"class_offset": "began_with", "fix_batch_norm": "batch_norm_auto"}
 """By option, the note with which releases up to 0.9.0 marked a job that may use it."""
+_OLD_JOB = 'the job began before 0.8.0; fix_batch_norm = "on" fixes them'
 
 
-def kept_off(store: Store, *, has_versions: bool, fixes: bool) -> list[str]:
+def allowed_rules(rules: JobRules, store: Store, *, has_versions: bool) -> JobRules:
+    """Return a job's ``rules`` without what its ``store`` keeps off. ``has_versions``: whether the
+    job has made any before this start.
+    """
+    names = _kept_off(store, has_versions=has_versions, fixes=rules.fix_batch_norm == "on")
+    if "fix_batch_norm" in names and rules.fix_batch_norm == "auto":
+        rules = replace(rules, fix_batch_norm="off", off_reason=_OLD_JOB)
+    return replace(rules, offsets_classes=False) if "class_offset" in names else rules
+
+
+def _kept_off(store: Store, *, has_versions: bool, fixes: bool) -> list[str]:
     """Return the options for which ``auto`` means ``off`` in this job; the first call decides.
 
     If the job ``fixes`` BatchNorm's statistics explicitly, ``auto`` may do so from then on.

@@ -39,7 +39,7 @@ LAG_FACTOR = 4
 raised while the job has fewer versions than this many times its lag."""
 DEFERRALS_MAX = 16
 """A decision waits for at most so many versions for other gateways' backlogs."""
-_OFF = "fix_batch_norm is off"
+TURNED_OFF = "fix_batch_norm is off"
 _OLDER = (
     "{} of the last {} vehicles cannot train with fixed statistics: they run a loop of "
     "their own, or the layers are not PyTorch's BatchNorm"
@@ -84,8 +84,6 @@ class BatchNormWatch:
     status: BatchNormStatus = field(default_factory=BatchNormStatus)
     fit: StatisticsFit | None = None
     """None: the statistics are not fixed, or too few nodes have checked them."""
-    fleet_size: int = 0
-    """How many nodes the job expects, including parked ones. Its driver keeps this up to date."""
     has_unlike_classes: bool = False
     """Whether nodes take turns, and have main classes of their own. A batch's mean then subtracts
     that class from its examples. The aggregator keeps this up to date."""
@@ -112,11 +110,15 @@ class BatchNormWatch:
         model: Checkpoint,
         before: BatchNormStatus | None = None,
         fit: StatisticsFit | None = None,
+        *,
+        off_reason: str = TURNED_OFF,
     ) -> None:
-        """Follow a job's option from this ``model`` on; ``before`` and ``fit`` were last noted."""
+        """Follow a job's option from this ``model`` on; ``before`` and ``fit`` were last noted.
+        The status gives ``off_reason`` if the mode is off, and the statistics are not fixed.
+        """
         self.mode, self.fit = mode, None
         if not is_fixed(model.integers):
-            self.status = BatchNormStatus(None, _OFF) if mode == "off" else BatchNormStatus()
+            self.status = BatchNormStatus(None, off_reason) if mode == "off" else BatchNormStatus()
             return
         # With the mode off, they stay fixed until the next version, and the status must say so.
         inherited = BatchNormStatus(
@@ -166,18 +168,24 @@ class BatchNormWatch:
         return {name: LayerSample(node, each, threshold) for name, each in found.items()}
 
     def decide(
-        self, newest: Checkpoint, left_out: Collection[str] = (), *, is_apart: bool = False
+        self,
+        newest: Checkpoint,
+        left_out: Collection[str] = (),
+        *,
+        fleet_size: int = 0,
+        is_apart: bool = False,
     ) -> Decision | None:
         """Return what changes with the version after ``newest``, if anything. Call this once for
-        each version. Nodes that are ``left_out`` do not count. In a fleet that ``is_apart``,
-        reports that share a base version are taken for a gateway's backlog.
+        each version. Nodes that are ``left_out`` do not count. ``fleet_size`` includes parked
+        nodes. In a fleet that ``is_apart``, reports that share a base version are taken for a
+        gateway's backlog.
         """
         self._num_versions += 1
         self._panel.drop(left_out)
         oldest, heard = newest.version - MEMORY_VERSIONS, self._obeys.items()
         obeys = [does for node, (at, does) in heard if at >= oldest and node not in left_out]
         older, rules = obeys.count(False), self.rules
-        fleet_size = max(self.fleet_size, len(obeys))
+        fleet_size = max(fleet_size, len(obeys))
         if is_fixed(newest.integers):
             # Just after a restart, few nodes are known.
             is_known = self._num_versions >= rules.young_versions
@@ -185,7 +193,7 @@ class BatchNormWatch:
                 self._was_unfixed = True
                 return self._change({}, BatchNormStatus(None, _OLDER.format(older, len(obeys))))
             if self.mode == "off":
-                return self._change({}, BatchNormStatus(None, _OFF))
+                return self._change({}, BatchNormStatus(None, TURNED_OFF))
             self._check(newest, fleet_size)
             return None
         if self.mode == "off" or not obeys:

@@ -30,6 +30,7 @@ from hetertrain_core import codec
 from hetertrain_core.aggregation.collector import Collector
 from hetertrain_core.aggregation.gate import Gate, Seen, accept, reject
 from hetertrain_core.aggregation.newest_work import Work
+from hetertrain_core.aggregation.pacing.fleet_view import FleetView
 from hetertrain_core.aggregation.queue import (
     BATCH_UPDATES_MAX,
     CHAIN_UPDATES_MIN,
@@ -148,16 +149,13 @@ class Gateway(Collector):
     batch_policy: BatchPolicy | None = None
     """None: that of the job's cuts."""
     num_orphaned: int = 0
-    """Accepted updates of a run that ended before the cloud had them; the driver that shows them
-    sets this back."""
+    """Accepted updates of a run that ended before the cloud had them, until ``pop_orphaned``."""
     num_discarded: int = 0
     """Accepted updates that were dropped here, and of which the cloud has not heard."""
     quarantined: Quarantined = ()
     """The newest updates that were quarantined here, and of which the cloud has not heard."""
-    step: LocalStep = field(default_factory=LocalStep)
-    """That of the next update. The driver, which knows the schedule, sets it."""
-    is_offline: bool = False
-    """The cloud is out of reach, so a chain may still grow. The driver sets it likewise."""
+    _is_offline: bool = False
+    """As it came with the last event."""
     _places: Iterator[int] = field(default_factory=count)
     _flying: frozenset[Key] = frozenset()
     """The updates in flight whose nodes have had no receipt."""
@@ -171,8 +169,25 @@ class Gateway(Collector):
     """Since when updates wait; None: there are none."""
     _sync_closes_at: float | None = None
 
-    def handle(self, event: Event, now: float) -> Ready:
-        """Take one event at time ``now`` (seconds of any monotonic clock)."""
+    def handle(
+        self,
+        event: Event,
+        now: float,
+        view: FleetView | None = None,
+        *,
+        step: LocalStep | None = None,
+        is_offline: bool = False,
+    ) -> Ready:
+        """Take one event.
+
+        Args:
+            event: what has happened.
+            now: the time, in seconds of any monotonic clock.
+            view: how the fleet stands; None: as at the last event.
+            step: how the event moves the cell's local version, if it is an update; None: plainly.
+            is_offline: whether the cloud is out of reach, so that a chain may still grow.
+        """
+        self.view, self._is_offline = view or self.view, is_offline
         persist: Update | None = None
         verdict: Verdict | None = None
         done: tuple[Key, ...] = ()
@@ -183,7 +198,7 @@ class Gateway(Collector):
             case NodeState() | NodeGone() | Flushed():
                 self.members.handle(event)
             case Update():
-                verdict = self._accept(event, now)
+                verdict = self._accept(event, step or LocalStep(), now)
                 persist = event if verdict.outcome is UpdateOutcome.MERGED else None
             case Model():
                 done = self._change_run(event)
@@ -290,8 +305,8 @@ class Gateway(Collector):
         flying = () if self.in_flight is None else self.in_flight.keys
         return {*self.waiting.nodes, *(node for node, _ in flying)}
 
-    def _accept(self, update: Update, now: float) -> Verdict:
-        verdict = self._merge(update, now)
+    def _accept(self, update: Update, step: LocalStep, now: float) -> Verdict:
+        verdict = self._merge(update, step, now)
         self.note(update, verdict, update.base_version)
         if verdict.outcome is UpdateOutcome.QUARANTINED and verdict.reason != Reason.LEFT_OUT:
             entry = update.node, update.seq, str(verdict.reason)
@@ -299,7 +314,7 @@ class Gateway(Collector):
             self.quarantined = (*others, entry)[-QUARANTINED_MAX:]
         return verdict
 
-    def _merge(self, update: Update, now: float) -> Verdict:
+    def _merge(self, update: Update, step: LocalStep, now: float) -> Verdict:
         """Have an admissible update wait; return the verdict on it."""
         if now >= self._norm_budget_until:
             self._renew_norm_budget(now)
@@ -308,7 +323,7 @@ class Gateway(Collector):
             return delta
         if len(self.waiting) >= WAITING_MAX:
             return reject(update, Reason.FULL, "the inbox is full")
-        self.waiting.add(Queued.of(update, self.step, next(self._places)))
+        self.waiting.add(Queued.of(update, step, next(self._places)))
         self.newest_work.add(Work.of(update, update.run_id))
         self._first_at = now if self._first_at is None else self._first_at
         return accept(update)
@@ -359,6 +374,11 @@ class Gateway(Collector):
             done += built_on
         return tuple(each.key for each in done)
 
+    def pop_orphaned(self) -> int:
+        """Return how many accepted updates have lost their run since the last call."""
+        num, self.num_orphaned = self.num_orphaned, 0
+        return num
+
     def _orphan(self, num: int) -> None:
         self.num_orphaned += num
         self.num_discarded += num
@@ -397,7 +417,7 @@ class Gateway(Collector):
 
     @property
     def _must_wait(self) -> bool:
-        return self.in_flight is not None or (self.is_offline and self.waiting.num_chained > 0)
+        return self.in_flight is not None or (self._is_offline and self.waiting.num_chained > 0)
 
     def _forward(self, now: float) -> tuple[ForwardedBatch | None, int | None]:
         """Send up what is due; say so when there is nothing to flush."""

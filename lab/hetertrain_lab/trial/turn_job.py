@@ -9,15 +9,12 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
+from hetertrain_cloud.aggregator.assembly import rules_of
 from hetertrain_cloud.aggregator.journal import new_machine
-from hetertrain_cloud.aggregator.machine_options import (
-    adapt_weights,
-    apply_options,
-    batch_norm_status,
-)
 from hetertrain_cloud.decisions.batch_norm_watch import BatchNormStatus
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_core.aggregation.bound import Start
+from hetertrain_core.aggregation.pacing.fleet_view import FleetView
 from hetertrain_core.learning import algorithm
 from hetertrain_core.learning.batch_norm.reports import NO_NEWS
 from hetertrain_core.learning.layout import ParameterLayout
@@ -47,17 +44,11 @@ class TurnJob:
         *,
         start: Start = Start.RANDOM,
     ) -> None:
-        self._weights, self._short_steps = options.weight_policy(), options.turn_steps()
+        self._short_steps, weights = options.turn_steps(), options.weight_policy()
         policy, strategy = options.sync_policy(), options.strategy_config()
-        self._machine = new_machine(
-            layout, initial, policy, self._weights, RUN_ID, strategy, start=start
-        )
-        apply_options(
-            self._machine,
-            options.fix_batch_norm,
-            shares_moments=options.shared_moment != "off",
-            offsets_classes=options.class_offset != "off",
-        )
+        self._machine = new_machine(layout, initial, policy, weights, RUN_ID, strategy, start=start)
+        self._machine.begin(rules_of(options))
+        self._view = FleetView(is_apart=True)
         self.num_steps = 0
         self._local = LocalModel()
         """All vehicles share it, because an exact update leaves nothing behind."""
@@ -73,7 +64,7 @@ class TurnJob:
     @property
     def batch_norm(self) -> BatchNormStatus | None:
         """Whether BatchNorm's statistics are fixed; None if the rule does not concern the job."""
-        return batch_norm_status(self._machine)
+        return self._machine.batch_norm_status
 
     @property
     def updates(self) -> Updates:
@@ -83,7 +74,7 @@ class TurnJob:
 
     def expect(self, vehicles: int) -> None:
         """Tell the job its fleet's size, which a real one learns from the control plane."""
-        self._machine.batch_norm.fleet_size = vehicles
+        self._view = replace(self._view, size=vehicles)
 
     def take_turn(
         self, node: str, trainer: Trainer, *, steps: range, examples: int, name: str
@@ -101,7 +92,6 @@ class TurnJob:
             TaskError, TrainError: the task fails, or its loss or weights are not finite.
             StrategyError: the job's strategy fails.
         """
-        machine = self._machine
         with attributed_to(name):
             trainer.num_steps, trainer.progress = 0, self._progress.get(node, TrainingProgress())
             trainer.batch_norms.restart()
@@ -109,9 +99,8 @@ class TurnJob:
             reports = self._train(trainer, steps)
         self._progress[node] = trainer.progress
         update = self._make_update(node, reports, examples)
-        adapt_weights(machine, self._weights, is_apart=True)
         # The machine has no members to wait for, so it cuts at once, and needs no clock.
-        ready = machine.handle(update, 0.0)
+        ready = self._machine.handle(update, 0.0, self._view)
         assert ready.verdict is not None, "each update gets a verdict"
         self._refusals.note(update, ready.verdict, name)
         return ready.new_version is not None
@@ -144,7 +133,7 @@ class TurnJob:
     def _first_command(self) -> TrainCommand:
         """Order one step, as a vehicle does. Its loss is the one that later losses are held to."""
         machine = self._machine
-        has_moments = machine.policy.awaits_merge and machine.shares_moments
+        has_moments = machine.policy.awaits_merge and machine.rules.shares_moments
         return TrainCommand(
             steps=1,
             is_fresh=True,

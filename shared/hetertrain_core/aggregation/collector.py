@@ -10,6 +10,7 @@ from hetertrain_core import codec
 from hetertrain_core.aggregation.gate import Gate, Seen, quarantine, reject
 from hetertrain_core.aggregation.newest_work import NewestWork
 from hetertrain_core.aggregation.norm_budget import NormBudget
+from hetertrain_core.aggregation.pacing.fleet_view import FleetView
 from hetertrain_core.aggregation.pacing.members import Members
 from hetertrain_core.learning.policy import Statistics, SyncPolicy, WeightPolicy
 from hetertrain_core.learning.recipe import RECIPE, Recipe
@@ -31,10 +32,8 @@ class Collector:
     newest_work: NewestWork = field(default_factory=NewestWork)
     members: Members = field(default_factory=Members)
     norm_budget: NormBudget = field(default_factory=NormBudget)
-    left_out: frozenset[str] = frozenset()
-    """Nodes whose updates are refused. The driver sets it after a replay, which merges them all."""
-    is_flooded: bool = False
-    """Whether the next update's node is far ahead of its turns. The driver sets it likewise."""
+    view: FleetView = field(default_factory=FleetView)
+    """The last one that came with an event."""
 
     def admit(
         self, update: Update, version: int, seen: Seen | None = None
@@ -45,9 +44,9 @@ class Collector:
         delta = self.gate.examine(update, version, self.statistics, seen or self.seen)
         if isinstance(delta, Verdict):
             return delta
-        if update.node in self.left_out:
+        if update.node in self.view.left_out:
             return quarantine(update, Reason.LEFT_OUT, LEFT_OUT)  # A rejected one would come again.
-        if self.is_flooded:
+        if self.view.is_flooded:
             return reject(update, Reason.SHARE, "the node sends updates without having a turn")
         usual = self.statistics[update.base_version]
         newest = self.statistics.get(version, usual)

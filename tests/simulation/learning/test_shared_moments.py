@@ -60,7 +60,7 @@ def contents(monkeypatch):
     """What has reached the cloud's aggregator."""
     found = []
 
-    def note(_machine, event, _now):
+    def note(_machine, event, _now, _view):
         if isinstance(event, Content):
             found.append(event)
 

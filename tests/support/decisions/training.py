@@ -8,9 +8,10 @@ import numpy as np
 
 from hetertrain_cloud.aggregator.merge.class_pool import ClassPool
 from hetertrain_cloud.aggregator.merge.moment_pool import MomentPool
+from hetertrain_cloud.aggregator.merge.rules import JobRules
 from hetertrain_cloud.decisions.batch_norm_watch import BatchNormWatch
 from hetertrain_core.aggregation.pacing.budget import Budget
-from hetertrain_core.aggregation.pacing.period import TIMINGS, Period
+from hetertrain_core.aggregation.pacing.period import TIMINGS
 from hetertrain_core.aggregation.pacing.progress import ProgressEvidence
 from hetertrain_core.aggregation.pacing.turns import Turns
 from hetertrain_core.evaluation.collapse import collapse_warnings
@@ -20,7 +21,6 @@ from hetertrain_core.learning.classes.shares import decode_shares, encode_shares
 from hetertrain_core.learning.moments import Factors, decode_summary, encode_summary
 from hetertrain_core.learning.policy import SYNC_PRESETS
 from hetertrain_core.learning.recipe import DAY, RECIPE
-from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.link.downlink.downlink import Downlink
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.events import NodeGone, Tick
@@ -41,7 +41,7 @@ class Job:
         self.liar, self.turns, self.now = liar, Turns(steps, steps_max=120), 0.0
         self.downlink = Downlink("fleet", "cloud", turns=self.turns, check=lambda *_: False)
         self.machine, self.versions, self.told = make_aggregator(), [], {}
-        self.machine.period = Period(TIMINGS, TIERS)
+        self.machine.begin(JobRules(timings=TIMINGS))
         self.turns.expect(CARS, 0.0)
 
     def hear(self, state):

@@ -11,11 +11,14 @@ simulator drives the same.
 While SYNCING, updates are still accepted and nothing is cut: what arrives becomes part of the
 sync's version. Nobody is waited for without a deadline. The machine does no IO: each step returns a
 ``Ready`` that says what to persist, then what to send, then when to wake it.
+
+A machine first repeats its journal (``replay``), then gets the job's rules once (``begin``), and
+then takes events (``handle``). What the schedule knows of the fleet comes with each event.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from math import inf
@@ -29,15 +32,22 @@ from hetertrain_cloud.aggregator.merge.chain_shares import Chain, ChainShares
 from hetertrain_cloud.aggregator.merge.class_pool import ClassPool
 from hetertrain_cloud.aggregator.merge.moment_pool import MomentPool
 from hetertrain_cloud.aggregator.merge.relayed import RelayedNumbers
-from hetertrain_cloud.decisions.batch_norm_watch import BatchNormWatch
+from hetertrain_cloud.aggregator.merge.rules import REPLAY_RULES, JobRules
+from hetertrain_cloud.decisions.batch_norm_watch import (
+    BatchNormStatus,
+    BatchNormWatch,
+    StatisticsFit,
+)
 from hetertrain_cloud.store.new_version import NewVersion
 from hetertrain_core import codec
 from hetertrain_core.aggregation.collector import Collector
 from hetertrain_core.aggregation.fleet_step import norm_of
 from hetertrain_core.aggregation.gate import Seen, accept, duplicate, quarantine, reject
 from hetertrain_core.aggregation.newest_work import NewestWork, Work
+from hetertrain_core.aggregation.pacing.fleet_view import FleetView
 from hetertrain_core.aggregation.pacing.period import UPDATES_PER_SECOND, Period, gather_seconds
 from hetertrain_core.aggregation.pacing.progress import ProgressEvidence
+from hetertrain_core.aggregation.pacing.turns import TrainingRules
 from hetertrain_core.aggregation.partial_gate import believable, examine_partial
 from hetertrain_core.aggregation.relay import bundle_slots, read_bundle
 from hetertrain_core.aggregation.server_step import ServerOptimizer
@@ -53,10 +63,10 @@ from hetertrain_core.aggregation.update import (
 from hetertrain_core.base.errors import FormatError, FrameError, PayloadError
 from hetertrain_core.learning import algorithm
 from hetertrain_core.learning.batch_norm.layers import Decision
-from hetertrain_core.learning.layout import VARIANCE, Marks
+from hetertrain_core.learning.layout import VARIANCE
 from hetertrain_core.learning.policy import JobConfig, Statistics, SyncPolicy, WeightPolicy
 from hetertrain_core.learning.recipe import Recipe
-from hetertrain_core.learning.strategies import StrategyConfig
+from hetertrain_core.learning.strategies import AUTO, State, StrategyConfig
 from hetertrain_core.protocol.events import (
     AggregationRecord,
     Attendance,
@@ -123,29 +133,22 @@ class Aggregator(Collector):
     """The open version of one job and the rules of its cut."""
 
     checkpoint: Checkpoint
-    buffers: Marks | None = None
-    """Marks what is no parameter; None: all are."""
+    optimizer: ServerOptimizer = field(default_factory=ServerOptimizer)
     fleet: FleetStatistics = field(default_factory=FleetStatistics)
     moments: MomentPool = field(default_factory=MomentPool)
-    shares_moments: bool = True
     batch_norm: BatchNormWatch = field(default_factory=BatchNormWatch)
     classes: ClassPool = field(default_factory=ClassPool)
-    offsets_classes: bool = False
     last_sync: int = 0
-    adapts_pace: bool = False
-    """Announce a slower pace to many nodes: those that take no turns obey nothing else."""
-    is_apart: bool = False
-    """All work comes in turns; the driver, which knows the schedule, sets it."""
-    skips_syncs: bool = False
-    """No synchronisation begins unless it is ordered. Nodes in turns would only sit it out, and its
-    whole model would end the chain of differences by which parked nodes catch up."""
-    share_of: Callable[[str, Mapping[str, Collection[str]]], float] = lambda *_: 1.0
-    """Returns a cell's share of the fleet's nodes, as ``Roster.share_of``; the driver sets it."""
-    period: Period = field(default_factory=Period)
     recipes: Mapping[str, Recipe] = field(default_factory=dict)
     """By name, the other recipes that a replay may meet."""
     open: Partial = field(default_factory=Partial)
-    optimizer: ServerOptimizer = field(init=False)
+    rules: JobRules = field(default=REPLAY_RULES, init=False)
+    period: Period = field(default_factory=Period, init=False)
+    _usual_weights: WeightPolicy | None = None
+    """The job's weights for a fleet that trains together; None: the machine has not begun."""
+    _work_view: FleetView = field(default_factory=FleetView)
+    """The view that came with the newest content. The weights were chosen by it, so the cut follows
+    it too, whatever heartbeats have changed since."""
     _own_recipe: str = field(init=False)
     """The name of the recipe that it was given. During a replay, ``recipe`` is the journal's."""
     _variances: NDArray[np.intp] = field(init=False)
@@ -170,22 +173,70 @@ class Aggregator(Collector):
         self.statistics.setdefault(self.checkpoint.version, Statistics())
         self.recipes = {**self.recipes, self.recipe.name: self.recipe}
         self._own_recipe = self.recipe.name
-        self.optimizer = ServerOptimizer(buffers=self.buffers)
         no_variances = np.empty(0, np.intp)
-        marks = self.buffers
+        marks = self.optimizer.buffers
         self._variances = no_variances if marks is None else np.flatnonzero(marks == VARIANCE)
 
-    def handle(self, event: Event, now: float) -> Ready:
-        """Take one event at time ``now`` (seconds of any monotonic clock).
+    def begin(
+        self,
+        rules: JobRules,
+        status: BatchNormStatus | None = None,
+        fit: StatisticsFit | None = None,
+    ) -> None:
+        """Follow the job's ``rules`` from now on. Call this once, after any replay and ``adopt``.
+
+        Args:
+            rules: the job's options.
+            status: the ``batch_norm_status`` that was noted before a restart.
+            fit: what was noted with it about the fixed statistics.
+        """
+        assert self._usual_weights is None, "a machine gets its rules once"
+        self.rules, self._usual_weights = rules, self.weights
+        self.period = Period(rules.timings, rules.tiers)
+        if not rules.shares_moments:
+            self.moments = self.moments.withdrawn(self.checkpoint.version + 1)
+        if self.policy.awaits_merge:
+            mode, reason = rules.fix_batch_norm, rules.off_reason
+            self.batch_norm.begin(mode, self.checkpoint, status, fit, off_reason=reason)
+
+    @property
+    def offsets_classes(self) -> bool:
+        """Whether the fleet pools its class shares."""
+        return self.rules.offsets_classes and self.policy.awaits_merge
+
+    @property
+    def batch_norm_status(self) -> BatchNormStatus | None:
+        """Whether BatchNorm's statistics are fixed; None without such layers, or without sap."""
+        watch = self.batch_norm
+        return watch.status if watch.layers and self.policy.awaits_merge else None
+
+    @property
+    def training_rules(self) -> TrainingRules:
+        """How nodes and gateways must train for this machine to merge their turns."""
+        return TrainingRules(
+            follows_loss=self.policy.awaits_merge,
+            offsets_classes=self.offsets_classes,
+            pushes_batch_norm=self.batch_norm_status is not None,
+            merges_chains=self.optimizer.config.name == AUTO,
+        )
+
+    def handle(self, event: Event, now: float, view: FleetView | None = None) -> Ready:
+        """Take one event at time ``now`` (seconds of any monotonic clock). ``view`` says how the
+        fleet stands; None: as at the last event.
 
         Raises:
             StrategyError: a cut failed. The model is intact; go on from the journal.
         """
+        self.view = view or self.view
+        self._gather_turns(now)
         persist: list[Record] = []
         verdict: Verdict | None = None
         receipt: Receipt | None = None
         match event:
             case Content():
+                self._work_view = self.view
+                if (config := self._adapt_weights()) is not None:
+                    persist.append(config)
                 verdict = self._accept(event)
                 if verdict.outcome is UpdateOutcome.MERGED:
                     persist.append(event)
@@ -227,17 +278,26 @@ class Aggregator(Collector):
         if not members.num_active and members.sync is None:
             self._sync_due_at = None
 
-    def gather_turns(self, is_wanted: bool, now: float) -> None:
+    def _gather_turns(self, now: float) -> None:
         """Begin or end to space the versions of overlapping turns; see ``gather_seconds``."""
+        is_wanted = (
+            self.view.is_apart and self.view.is_large and "cut_seconds" in self.rules.timings
+        )
         if self.period.gathers_turns and not is_wanted and self._cut_due_at is not None:
             self._cut_due_at = now
         self.period.gathers_turns = is_wanted
 
-    def turn_weights(self, usual: WeightPolicy) -> WeightPolicy:
-        """Return the weights for nodes that take turns."""
-        crowd, fleet = self.members.crowd, len(self.fleet.samples)
-        share = algorithm.turn_share(crowd, fleet, usual.fleet_share, self.recipe.schedule)
-        return replace(usual, fleet_share=share)
+    def _adapt_weights(self) -> ConfigRecord | None:
+        """Choose the weights for the next content; return the record of a change, if any."""
+        if (weights := self._usual_weights) is None:
+            return None
+        if self.view.is_apart:
+            crowd, fleet = self.members.crowd, len(self.fleet.samples)
+            share = algorithm.turn_share(crowd, fleet, weights.fleet_share, self.recipe.schedule)
+            weights = replace(weights, fleet_share=share)
+        if weights == self.weights:
+            return None
+        return self.adopt(self.policy, weights, self.gate.run_id)
 
     def adopt(
         self,
@@ -281,13 +341,13 @@ class Aggregator(Collector):
     @property
     def paced_policy(self) -> SyncPolicy:
         """The policy with the timings that are in effect. Turns have no period."""
-        return self.policy if self.is_apart else self.period.applied_to(self.policy)
+        return self.policy if self._work_view.is_apart else self.period.applied_to(self.policy)
 
     def model(self, sync: int | None = None) -> Model:
         """Return the newest version as nodes are to have it."""
         policy = self.paced_policy
         senders = min(self.members.num_active, len(self.members.active))
-        if self.adapts_pace and senders > UPDATES_PER_SECOND * (policy.pace_seconds or inf):
+        if self.rules.adapts_pace and senders > UPDATES_PER_SECOND * (policy.pace_seconds or inf):
             policy = replace(policy, pace_seconds=senders / UPDATES_PER_SECOND)
         config = JobConfig(
             layout=self.gate.layout,
@@ -416,7 +476,7 @@ class Aggregator(Collector):
         return self.open.contributions[key]
 
     def _pool(self, work: Update | Contribution, summary: bytes) -> None:
-        if self.shares_moments:
+        if self.rules.shares_moments:
             self.moments.add(work.node, work.base_version, summary, self.recipe.second_moment)
 
     def _accept_update(self, update: Update) -> Verdict:
@@ -467,7 +527,7 @@ class Aggregator(Collector):
         A chain's later updates partly undo those before, and would overshoot without them. It is
         therefore cut before its first such update, or dropped if its order is not known.
         """
-        own = known = [key for key in keys if key[0] in self.left_out]
+        own = known = [key for key in keys if key[0] in self.view.left_out]
         if not own:
             return None
         if isinstance(content, PartialSums) and content.is_chain:
@@ -581,7 +641,9 @@ class Aggregator(Collector):
 
     def _schedule_sync(self, since: float) -> None:
         seconds = self.paced_policy.sync_seconds
-        if seconds and self.members.num_active and not self.skips_syncs:
+        # Nodes in turns would only sit a synchronisation out, and its whole model would end the
+        # chain of differences by which parked nodes catch up.
+        if seconds and self.members.num_active and not self.view.is_apart:
             self._synced_at, self._sync_due_at = since, since + seconds
 
     def _begin_sync(self, now: float) -> Sync:
@@ -617,10 +679,7 @@ class Aggregator(Collector):
         self.period.advance(self.policy, self.gate.size, interval, self.recipe)
         if self._sync_due_at is not None:
             self._schedule_sync(self._synced_at)
-        watch, offsets = self.batch_norm, self.offsets_classes and self.is_apart
-        self.classes.publish(self.checkpoint.version + 1, watch.fleet_size, self.left_out)
-        watch.has_unlike_classes = offsets and self.classes.has_unlike_nodes
-        decision = watch.decide(self.checkpoint, self.left_out, is_apart=self.is_apart)
+        decision = self._decide_batch_norm()
         chains = list(map(self._chain_of, sorted(self.open.moves)))
         shares = self._chains.divide(chains, self.checkpoint.version)
         num = sum(c.updates for c in chains if shares[c.gateway] < DISCOUNTED_SHARE * c.fleet_share)
@@ -628,9 +687,19 @@ class Aggregator(Collector):
         made = self._aggregate(sync, self._attendance(), self.recipe, decision, shares)
         return replace(made, num_discounted=num)
 
+    def _decide_batch_norm(self) -> Decision | None:
+        """Publish the next version's class shares, and return what it changes about BatchNorm."""
+        watch, view = self.batch_norm, self._work_view
+        self.classes.publish(self.checkpoint.version + 1, view.size, view.left_out)
+        offsets = self.offsets_classes and view.is_apart
+        watch.has_unlike_classes = offsets and self.classes.has_unlike_nodes
+        return watch.decide(
+            self.checkpoint, view.left_out, fleet_size=view.size, is_apart=view.is_apart
+        )
+
     def _num_late_discounted(self) -> int:
         """Count the updates in gateways' late sums of turns that the cut will almost cancel."""
-        if not (self.is_apart and self._relayed.cells()):
+        if not (self._work_view.is_apart and self._relayed.cells()):
             return 0
         version, groups = self.checkpoint.version, self.open.groups
         terms = self.statistics[version], self.recipe
@@ -654,7 +723,7 @@ class Aggregator(Collector):
         masses = {node: mass for node, (mass, _) in self.fleet.mass(cap).nodes.items()}
         masses |= {item.node: min(item.examples, cap) for item in self.open.in_order()}
         own = fmean(masses[node] for node in sorted(cells[gateway]))
-        return min(1.0, self.share_of(gateway, cells) * own / fmean(masses.values()))
+        return min(1.0, self.view.share_of(gateway, cells) * own / fmean(masses.values()))
 
     def _next_aggregation_at(self, now: float) -> float:
         """Return when the open version, which has updates, will be cut if no more come."""
@@ -675,7 +744,7 @@ class Aggregator(Collector):
         if not self.policy.awaits_merge:
             return None
         steps = self.fleet.median_steps(self.open)
-        return Attendance(self.members.num_active, self.is_apart, steps=steps)
+        return Attendance(self.members.num_active, self._work_view.is_apart, steps=steps)
 
     def _aggregate(
         self,
@@ -728,7 +797,7 @@ class Aggregator(Collector):
             self.optimizer.agreement,
         )
         self.statistics.pop(version - self.policy.max_lag, None)
-        self.moments.publish(version + 1, self.left_out, recipe.second_moment)
+        self.moments.publish(version + 1, self._work_view.left_out, recipe.second_moment)
         self.open = Partial()
         self.norm_budget.renew()
         cells = self._relayed.cells()
@@ -794,8 +863,18 @@ class Aggregator(Collector):
             "config": asdict(self._config_record),
         }
 
-    def restore(self, snapshot: Mapping[str, Any]) -> None:
-        """Take back what ``snapshot`` returned beside this machine's checkpoint."""
+    def inherit(self, state: State, ceiling: float) -> None:
+        """Go on after a rollback with the optimiser's ``state`` at the older version, and with the
+        ``FleetStatistics.ceiling`` of the run before.
+        """
+        self.optimizer.state, self.fleet.ceiling = state, ceiling
+
+    def restore(self, snapshot: Mapping[str, Any], state: State | None = None) -> None:
+        """Take back what ``snapshot`` returned beside this machine's checkpoint, and the
+        optimiser's ``state`` at that moment, if one was stored.
+        """
+        if state is not None:
+            self.optimizer.state = state
         self.statistics = {int(v): Statistics(*s) for v, s in snapshot["statistics"].items()}
         self.fleet = FleetStatistics.from_plain(
             snapshot["samples"], float(snapshot["mean_discount"]), snapshot.get("ceiling", 0.0)

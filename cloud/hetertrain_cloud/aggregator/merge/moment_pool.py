@@ -125,6 +125,11 @@ class MomentPool:
         falls = {node: _ratio(levels, each.levels) for node, each in samples.items()}
         return {node: fall for node, fall in falls.items() if fall > rules.outlier_factor}
 
+    def pop_malformed(self) -> list[str]:
+        """Return the nodes whose summaries could not be read since the last call, sorted."""
+        nodes, self.malformed = sorted(self.malformed), set()
+        return nodes
+
     def withdrawn(self, version: int) -> MomentPool:
         """Return an empty pool, whose message for this ``version`` replaces what nodes hold."""
         return MomentPool(self.plan, self.first_base, version=version if self.version else 0)

@@ -24,6 +24,7 @@ from math import ceil, inf
 
 from hetertrain_core.aggregation.pacing.admission import AdmissionBucket, Headcount
 from hetertrain_core.aggregation.pacing.budget import Budget, Spending
+from hetertrain_core.aggregation.pacing.fleet_view import FleetView
 from hetertrain_core.aggregation.pacing.meeting import Meeting
 from hetertrain_core.aggregation.pacing.progress import JobProgress, ProgressEvidence
 from hetertrain_core.aggregation.pacing.roster import Member, Roster, Votes, quorum_of
@@ -57,6 +58,20 @@ AWAITS_BUDGET = "another day: it has used its share of the job's megabytes_per_m
 AWAITS_ROOM = "its next turn: enough others are training"
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainingRules:
+    """How a job's nodes and gateways train in turns. The fields are those of ``Invitation``."""
+
+    follows_loss: bool = False
+    """Passed on to nodes while the fleet lacks steps."""
+    offsets_classes: bool = False
+    """Passed on to nodes while the fleet is apart."""
+    pushes_batch_norm: bool = False
+    """Passed on to gateways at all times."""
+    merges_chains: bool = False
+    """Passed on to gateways likewise."""
+
+
 @dataclass(slots=True)
 class _Guest:
     """A node that is online."""
@@ -76,23 +91,22 @@ class _Guest:
 
 @dataclass(slots=True)
 class Turns:
-    """One aggregator's schedule. Times are seconds of any monotonic clock."""
+    """One aggregator's schedule. Times are seconds of any monotonic clock.
+
+    The cloud's schedule gets its job's rules with ``begin``, and a gateway's with ``follow``.
+    """
 
     steps: int = 0
     """The local steps of a short turn. 0 disables turns, and all nodes train all the time."""
     steps_max: int = field(default=0, kw_only=True)
     """The most steps of a long turn; 0: there are none."""
-    follows_loss: bool = field(default=False, kw_only=True)
-    """Passed on to nodes while the fleet lacks steps, as in ``Invitation``."""
-    pushes_batch_norm: bool = field(default=False, kw_only=True)
-    """Passed on to gateways at all times, as in ``Invitation``."""
-    offsets_classes: bool = field(default=False, kw_only=True)
-    """Passed on to nodes while the fleet is apart, as in ``Invitation``."""
+    recipe: Recipe = field(default=RECIPE, kw_only=True)
+    spending: Spending = field(default_factory=Spending, kw_only=True)
+    training: TrainingRules = field(default_factory=TrainingRules, init=False)
     above: Invitation | None = None
     """In a gateway: how the fleet stands, by the cloud's last word."""
     present: Votes = field(default_factory=Votes)
     wake_at: float = inf
-    recipe: Recipe = RECIPE
     decayed_at: int = field(default=0, init=False)
     """Passed on to nodes, as in ``Invitation``."""
     terms: str = field(default="", init=False)
@@ -102,12 +116,9 @@ class Turns:
     """Those that ``exclusions`` leaves out: they rest, and are no part of the fleet."""
     _named: tuple[str, ...] = ()
     """Those of them that gateways are told of."""
-    merges_chains: bool = field(default=False, init=False)
-    """Passed on to gateways, as in ``Invitation``."""
     roster: Roster = field(default_factory=Roster, init=False)
     progress: JobProgress = field(default_factory=JobProgress, init=False)
     """Only the cloud's gets evidence."""
-    spending: Spending = field(default_factory=Spending, init=False)
     epoch: float | None = field(default=None, init=False)
     """The cloud's time, in seconds since 1970, when our clock showed 0; None: it is not known."""
     _guests: dict[str, _Guest] = field(default_factory=dict)
@@ -163,6 +174,48 @@ class Turns:
         """The cloud's verdict that the job has stopped improving."""
         return (self.above or self.progress).is_settled
 
+    def view(self, sender: str | None, now: float) -> FleetView:
+        """Return how the fleet stands for an event. ``sender`` is the node whose work the event
+        brings; None: it brings none.
+        """
+        return FleetView(
+            size=self.fleet_size,
+            is_apart=self.is_apart,
+            is_large=self.is_large,
+            left_out=self.left_out,
+            is_flooded=sender is not None and self.is_flooding(sender, now),
+            share_of=self.roster.share_of,
+        )
+
+    def begin(self, training: TrainingRules, progress: JobProgress) -> None:
+        """Schedule the cloud's cell for a job that has made this ``progress`` so far."""
+        self.training, self.progress = training, progress
+
+    def start_clock(self, now: float, wall_seconds: float, former: tuple[int, float]) -> None:
+        """Date the cloud's turns, and count the fleet as it was before a restart.
+
+        Args:
+            now: the present time.
+            wall_seconds: the same moment, in seconds since 1970.
+            former: the fleet's size before the restart, and the hours for which it still counts.
+        """
+        self.epoch = wall_seconds - now
+        self.roster.former_size, hours = former
+        self.roster.former_until = now + hours * HOUR
+
+    def on_terms(self, digest: str, now: float) -> None:
+        """Take a version's ``JobConfig.terms_digest``; a changed one gives every node a turn."""
+        before, self.terms = self.terms, digest
+        if before and before != digest:
+            self.renew(now)
+
+    def restart_progress(self, now: float) -> None:
+        """Judge progress afresh, because losses around a BatchNorm decision do not compare."""
+        was_settled = self.is_settled
+        self.progress = JobProgress(self.progress.terms, recipe=self.recipe)
+        if was_settled:
+            self.renew(now)
+
     def on_evidence(self, updates: Iterable[ProgressEvidence], now: float) -> None:
         """Judge the job's progress by merged updates."""
         before, is_together = self._verdicts, self._meeting.is_together or not self.steps
@@ -184,7 +237,7 @@ class Turns:
     def _verdicts(self) -> tuple[bool, bool]:
         """What invitations say of the job's progress: ``is_settled`` and ``follows_loss``."""
         lacks_steps = algorithm.lacks_steps(self.fleet_size, self.progress.is_slow, self._rules)
-        return self.is_settled, self.follows_loss and lacks_steps
+        return self.is_settled, self.training.follows_loss and lacks_steps
 
     def plateau_seconds(self, now: float) -> float:
         """Return for how long nodes have rested because the job has stopped improving, or 0."""
@@ -193,8 +246,11 @@ class Turns:
     def follow(self, above: Invitation, now: float) -> None:
         """Schedule a gateway's cell by what the cloud says."""
         self.above, self.steps, self.steps_max = above, above.steps, above.steps_max
-        self.follows_loss, self.offsets_classes = above.follows_loss, above.offsets_classes
-        self.pushes_batch_norm = above.pushes_batch_norm
+        self.training = TrainingRules(
+            follows_loss=above.follows_loss,
+            offsets_classes=above.offsets_classes,
+            pushes_batch_norm=above.pushes_batch_norm,
+        )
         self.spending.budget = Budget(*above.budget) if above.budget else None
         if above.sent_at:
             self.epoch = above.sent_at - now
@@ -621,13 +677,13 @@ class Turns:
                 able=self._headcount.told if self.is_large else 0,
                 is_together=self._meeting.is_together,
                 is_learning=self._plateau_at is None,
-                merges_chains=self.merges_chains,
+                merges_chains=self.training.merges_chains,
                 is_settled=self.is_settled,
                 decayed_at=self.decayed_at,
                 terms=self.terms,
                 follows_loss=follows_loss,
-                pushes_batch_norm=self.pushes_batch_norm,
-                offsets_classes=self.offsets_classes,
+                pushes_batch_norm=self.training.pushes_batch_norm,
+                offsets_classes=self.training.offsets_classes,
             )
         if mode == Mode.FIXED:
             # In powers of two, with hysteresis: each change is a message to every node.
@@ -644,7 +700,7 @@ class Turns:
             steps=self.steps,
             steps_max=steps_max,
             follows_loss=follows_loss and steps_max > 0,
-            offsets_classes=self.offsets_classes and steps_max > 0,
+            offsets_classes=self.training.offsets_classes and steps_max > 0,
             reason=reason,
             heartbeat_seconds=QUIET_SECONDS if is_quiet else 0.0,
             is_settled=self.is_settled,

@@ -149,6 +149,16 @@ class Broadcaster:
     _has_gateways: bool = False
     """A gateway has sent a heartbeat. Only gateways need the statistics of earlier versions."""
 
+    def describe_model(
+        self,
+        tensors: Sequence[codec.Tensor],
+        *,
+        origin: Vector | None = None,
+        spill: Spills | None = None,
+    ) -> None:
+        """Learn how to encode and hold the job's models. The arguments are the fields so named."""
+        self.tensors, self.origin, self.spill = tensors, origin, spill
+
     def connected(self, packet_bytes_max: int | None) -> None:
         """The connection stands; nothing larger than the broker takes is offered from now on."""
         if packet_bytes_max == self.packet_bytes_max:

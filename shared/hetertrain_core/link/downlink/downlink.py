@@ -146,6 +146,7 @@ class Downlink:
     """How much more may be taken, what is under way included; None: there is no limit."""
     traffic: Traffic = field(default_factory=Traffic)
     turns: Turns = field(default_factory=Turns)
+    """Has the learning recipe, which the broadcaster and the driver follow too."""
     selection: Selection | None = None
     """Takes the place of ``turns`` in a private job; None: the job is plain."""
     codec: int = SCALED_VERSION
@@ -195,6 +196,7 @@ class Downlink:
             sign=self.sign,
             takes_turn=self.turns.takes_turn,
             awaits_room=self.turns.awaits_room,
+            recipe=self.turns.recipe,
         )
         self.evaluation = EvaluationServer(
             self.nodes,
@@ -243,10 +245,7 @@ class Downlink:
 
     def announce(self, model: Model, now: float) -> DownlinkReady:
         """Announce a version."""
-        before, self.turns.terms = self.broadcaster.model, model.config.terms_digest
-        if before is not None and before.config.terms != model.config.terms:
-            self.turns.renew(now)
-        del before  # The broadcast needs its memory.
+        self.turns.on_terms(model.config.terms_digest, now)
         if self._clocks.bound != model.config.policy.clock_bound:
             self._clocks.bound = model.config.policy.clock_bound
             for state in self.nodes.values():  # A gateway hears them before it knows the policy.

@@ -11,6 +11,7 @@ from hetertrain_cloud.aggregator.merge.chain_shares import Chain, ChainShares
 from hetertrain_core import codec
 from hetertrain_core.aggregation.gate import Gate, accept
 from hetertrain_core.aggregation.momentum import blocks_of
+from hetertrain_core.aggregation.pacing.fleet_view import FleetView
 from hetertrain_core.aggregation.pacing.roster import Member, Roster
 from hetertrain_core.aggregation.queue import LocalStep
 from hetertrain_core.aggregation.relay import sums_of
@@ -50,13 +51,13 @@ def chain_of(updates, gateway="a", move=0.3, usual=USUAL):
 def cloud_of(fleet):
     cloud = make_aggregator()
     cloud.statistics[0] = USUAL
-    cloud.share_of = Roster({node: Member(0.0) for node in fleet}).share_of
+    cloud.view = FleetView(share_of=Roster({node: Member(0.0) for node in fleet}).share_of)
     return cloud
 
 
 def test_a_gateway_takes_the_same_steps_as_the_cloud_with_their_momentum():
     start, cloud = make_model(value=1.0), make_aggregator(weights=WeightPolicy(fleet_share=0.0))
-    cloud.checkpoint, cloud.is_apart = start.checkpoint, True
+    cloud.checkpoint, cloud.view = start.checkpoint, FleetView(is_apart=True)
     cloud.optimizer.adopt(StrategyConfig(AUTO))
     cloud.optimizer.blocks = blocks_of(MATRIX.places)
     local, plain = LocalMerge(start, MATRIX), LocalMerge(start)
@@ -189,7 +190,7 @@ def test_the_shares_of_cells_that_the_cloud_did_not_expect_add_up_to_one(between
     for name in "abc":
         shares += cloud.handle(chain_of(turns(4, name), name), 0.0).new_version.shares.values()
         before, cloud = cloud, cloud if between == "nothing" else cloud_of(())
-        cloud.checkpoint, cloud.share_of = before.checkpoint, cloud_of(()).share_of
+        cloud.checkpoint, cloud.view = before.checkpoint, cloud_of(()).view
         cloud.restore(json.loads(json.dumps(before.snapshot())))
         if between == "power cut":
             cloud.replay(SkipRecord(cloud.checkpoint.version + 32))
@@ -216,9 +217,9 @@ def test_a_chain_is_cut_before_an_excluded_node_or_dropped_if_its_gateway_is_old
     is_ordered, lost
 ):
     cloud, chain = cloud_of(()), chain_of(turns(5)[::-1])
-    cloud.left_out = frozenset({"a2", "a0"})
+    view = FleetView(left_out=frozenset({"a2", "a0"}))
 
-    verdict = cloud.handle(replace(chain, is_ordered=is_ordered), 0.0).verdict
+    verdict = cloud.handle(replace(chain, is_ordered=is_ordered), 0.0, view).verdict
 
     assert (verdict.reason, [node for node, _ in verdict.known]) == (Reason.LEFT_OUT, lost)
     assert verdict.detail.startswith(f"{len(lost)} of 5 updates are discarded")
@@ -237,10 +238,8 @@ def offline_gateway(updates):
     sap = SYNC_PRESETS["sap"]
     gate, known = Gate(LAYOUT, SIZE, 0, sap.max_lag), {0: USUAL}
     gateway = Gateway(gate=gate, policy=sap, weights=WeightPolicy(), version=0, statistics=known)
-    gateway.is_offline, gateway.step = True, TURN
-    steps = [gateway.handle(update, 1.0) for update in updates]
+    steps = [gateway.handle(update, 1.0, step=TURN, is_offline=True) for update in updates]
     assert {(each.forward, each.wake_at) for each in steps} <= {(None, None)}
-    gateway.is_offline = False
     return gateway
 
 
@@ -286,7 +285,7 @@ def test_what_a_cell_has_chained_since_a_chain_left_is_dropped_with_that_chains_
     gateway = offline_gateway(turns(5))
     gateway.handle(Tick(), 9.0)
     for update in turns(3, "later"):
-        gateway.handle(update, 9.5)
+        gateway.handle(update, 9.5, step=TURN)
 
     ready = gateway.handle(refusal_of(*known), 10.0)
 

@@ -11,6 +11,7 @@ from hetertrain_cloud.aggregator.upgrade.old_recipes import RECIPES
 from hetertrain_core import codec
 from hetertrain_core.aggregation.bound import Start
 from hetertrain_core.aggregation.norm_budget import NormBudget
+from hetertrain_core.aggregation.pacing.fleet_view import FleetView
 from hetertrain_core.aggregation.relay import bundle_of, sums_of
 from hetertrain_core.aggregation.update import Partial
 from hetertrain_core.learning.layout import ParameterLayout
@@ -30,7 +31,7 @@ def cloud_at(value, layout=LAYOUT, **more):
     cloud = new_machine(
         layout, first, SYNC_PRESETS["sap"], WeightPolicy(fleet_share=0.0), "", **more
     )
-    cloud.is_apart = True
+    cloud.view = FleetView(is_apart=True)
     return cloud
 
 

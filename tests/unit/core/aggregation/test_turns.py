@@ -13,7 +13,7 @@ from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.nodes.parked import parked_nodes
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_core.aggregation.pacing.progress import ProgressEvidence
-from hetertrain_core.aggregation.pacing.turns import STUCK_SECONDS, Turns
+from hetertrain_core.aggregation.pacing.turns import STUCK_SECONDS, TrainingRules, Turns
 from hetertrain_core.learning.recipe import DAY, HOUR, RECIPE
 from hetertrain_core.link.uplink.heartbeat import Heartbeat
 from hetertrain_core.protocol.frames import pack
@@ -83,7 +83,8 @@ def test_a_car_votes_for_short_turns_if_they_suffice(losses, is_short):
 @pytest.mark.parametrize("parked", [4, 0], ids=["apart", "together"])
 def test_only_the_turns_of_a_fleet_that_is_apart_follow_their_loss_and_offset_classes(parked):
     cell = Cell(parked=parked)
-    cell.turns.steps_max, cell.turns.follows_loss, cell.turns.offsets_classes = 120, True, True
+    cell.turns.steps_max = 120
+    cell.turns.training = TrainingRules(follows_loss=True, offsets_classes=True)
     cell.say("a")
 
     told = cell.told["a"]
@@ -94,7 +95,8 @@ def test_only_the_turns_of_a_fleet_that_is_apart_follow_their_loss_and_offset_cl
 @pytest.mark.parametrize(("parked", "follows"), [(600, True), (700, False)])
 def test_the_loss_does_not_lengthen_the_turns_of_a_very_large_fleet(parked, follows):
     cell = Cell(parked=parked)
-    cell.turns.steps_max, cell.turns.follows_loss = 120, True
+    cell.turns.steps_max = 120
+    cell.turns.training = TrainingRules(follows_loss=True)
     cell.say("a")
 
     assert (cell.told["a"].steps_max, cell.told["a"].follows_loss) == (120, follows)
@@ -102,7 +104,8 @@ def test_the_loss_does_not_lengthen_the_turns_of_a_very_large_fleet(parked, foll
 
 def test_the_loss_lengthens_turns_only_while_the_job_improves_quickly():
     cell = Cell(parked=4)
-    cell.turns.steps_max, cell.turns.follows_loss = 120, True
+    cell.turns.steps_max = 120
+    cell.turns.training = TrainingRules(follows_loss=True)
     cell.turns.worked("abcd", cell.now)
 
     def follows_loss_after(*losses):

@@ -45,11 +45,11 @@ def report(mean, variance=1.0, noise=0.0):
 
 class Cloud:
     def __init__(self, mode="auto", model=START):
-        self.model, self.watch = model, BatchNormWatch(LAYERS)
+        self.model, self.watch, self.fleet_size = model, BatchNormWatch(LAYERS), 0
         self.watch.begin(mode, model)
 
     def expect(self, cars):
-        self.watch.fleet_size = cars
+        self.fleet_size = cars
 
     def hear(self, reports, passes=20, left_out=()):
         """Make a version of each car's report, and return whether the statistics end up fixed."""
@@ -60,9 +60,8 @@ class Cloud:
     def merge(self, car, content, left_out=()):
         old, vector = self.model, self.model.vector.copy()
         self.watch.add(f"car-{car}", old.version, content, old)
-        integers = settle(
-            LAYERS, old.vector, vector, old.integers, self.watch.decide(old, left_out)
-        )
+        decision = self.watch.decide(old, left_out, fleet_size=self.fleet_size)
+        integers = settle(LAYERS, old.vector, vector, old.integers, decision)
         self.model = Checkpoint(old.version + 1, vector, integers)
 
 
@@ -79,7 +78,6 @@ def test_statistics_wait_for_the_other_depots_but_not_for_ever(depots_today, var
     """The weights have changed since yesterday, and so have the variances that cars measure."""
     watch, decisions = BatchNormWatch(LAYERS), []
     watch.begin("on", START)
-    watch.fleet_size = 15
     days = [(0, 0, range(4), 1), (1, 0, range(4, 8), 1), (2, 0, range(8, 11), 1)]
     days += [(3 + n, 3, range(4 * n, 4 * n + 4), 100) for n in range(depots_today)]
     days[3] = (3, 3, [0, 1, 2, 11], 100)
@@ -87,7 +85,7 @@ def test_statistics_wait_for_the_other_depots_but_not_for_ever(depots_today, var
         model = replace(START, version=version)
         for car in cars:
             watch.add(f"car-{car}", base, report(0, measured), model)
-        decisions += filter(None, [watch.decide(model, is_apart=True)])
+        decisions += filter(None, [watch.decide(model, fleet_size=15, is_apart=True)])
 
     assert decisions[0]["norm"][1] == pytest.approx([variance] * 2, rel=0.1)
 

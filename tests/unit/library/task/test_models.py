@@ -24,6 +24,7 @@ from hetertrain_cloud.evaluation.evaluator import Evaluator
 from hetertrain_cloud.store.checkpoints import write_model
 from hetertrain_core import codec
 from hetertrain_core.aggregation.gate import Gate
+from hetertrain_core.aggregation.server_step import ServerOptimizer
 from hetertrain_core.base.errors import LayoutError, TaskError, TrainError
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.learning.layout import WHOLE
@@ -163,7 +164,7 @@ def test_a_variance_never_falls_to_zero_however_many_nodes_lower_it() -> None:
         policy=SYNC_PRESETS["fedasync"],
         weights=weights,
         checkpoint=start,
-        buffers=layout.buffers(),
+        optimizer=ServerOptimizer(buffers=layout.buffers()),
     )
     for node in ("n0", "n1"):
         update = make_update(node, 1, np.full(layout.size, -0.9, np.float32), integers=(1,))
