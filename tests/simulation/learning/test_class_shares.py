@@ -343,7 +343,7 @@ def test_statistics_are_fixed_for_cars_with_main_classes_of_their_own(make, mix)
 
 
 def test_a_large_fleet_with_main_classes_fixes_its_statistics_before_most_cars_have_trained():
-    task = generated("skewed_cars:SkewedCars")
+    task = generated("faulty.skewed_cars:SkewedCars")
     task["learning"]["task_parameters"] = {"has_batch_norm": True}
     morning = replace(TURNS, nodes=60, seconds=TURNS.seconds / 2).scenario("", 1, task)
     with memory_directory() as directory:

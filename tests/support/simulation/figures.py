@@ -51,8 +51,8 @@ CASES = {
     "404 kB, turns": (TURNS, "", WIDE),
     "BatchNorm, unlike cars": (Fleet(4, (0.1, 0.1), 40), "", ordinary("Loads")),
     "few examples": (Fleet(4, (0.1, 0.1), 60), "", ordinary("FewExamples")),
-    "skewed cars, turns": (TURNS, "", generated("skewed_cars:SkewedCars")),
-    "few frames, turns": (TURNS, "", generated("few_frames:FewFrames")),
+    "skewed cars, turns": (TURNS, "", generated("faulty.skewed_cars:SkewedCars")),
+    "few frames, turns": (TURNS, "", generated("exported.few_frames:FewFrames")),
 }
 """Each is a fleet, one of the varied tasks, and changes to the scenario."""
 
