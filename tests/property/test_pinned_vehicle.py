@@ -19,6 +19,7 @@ from hetertrain_core.protocol.exchanges.queries import Question, ReplyTaken
 from hetertrain_core.protocol.frames import unpack
 from hetertrain_core.protocol.messages import Assignment, Begin, JobOrder
 from hetertrain_core.protocol.private import PrivateState
+from hetertrain_vehicle.assembly.respondent import Respondent
 from hetertrain_vehicle.queries.queries import Answered
 from tests.support.nodes.virtual_agent import (
     HOLDER,
@@ -110,7 +111,9 @@ def test_no_file_is_requested_when_the_trainer_is_ready_or_the_speed_changes(
         run.send(1, order, topics.order(JOB))
         run.put(SignalsHeard({SPEED: 50.0}, is_whole=True), 7)
         run.invite(10, signed)
-        run.after(19.2, lambda: run.agent._evaluations.hold(question, evaluation, run.now))
+        run.after(
+            19.2, lambda: run.part(Respondent)._evaluations.hold(question, evaluation, run.now)
+        )
         run.put(SignalsHeard({SPEED: speed}, is_whole=True), 19.6)
         return run.live(25).transcript
 
@@ -200,7 +203,7 @@ def test_the_heartbeat_shows_what_a_question_has_cost(tmp_path):
 
     def answer() -> Answered:
         run.settings.privacy_budget().report(asked, asked.terms.scope, [0] * SIZE)
-        run.agent._questions._queue.append(ReplyTaken(node=NODE, plan=asked.digest))
+        run.part(Respondent)._queries._queue.append(ReplyTaken(node=NODE, plan=asked.digest))
         return Answered(b"")
 
     run.after(10, answer)

@@ -19,6 +19,7 @@ from hetertrain_core.protocol.exchanges.shards import CellList
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.messages import Assignment, JobOrder
 from hetertrain_vehicle.releases.assignment import JobChoice
+from hetertrain_vehicle.releases.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.virtual_agent import NODE, Data, Run
 from tests.support.simulation.years import Years
@@ -73,8 +74,9 @@ class Fleet(Years):
     def follows(self, orders):
         assert not self.drive(*orders)
         agent = self.run.agent
-        assert agent._recording._order.number == orders[0].number
-        found = agent._releases._order, agent._driver.uplink._order, agent._listed.roaming.cells
+        assert agent._parts.recording._order.number == orders[0].number
+        cells = agent._connector._listed.roaming.cells
+        found = self.run.part(Releases)._order, agent._driver.uplink._order, cells
         return found == (orders[0], orders[1].number, orders[2])
 
     def signed_by_another_fleet(self, orders):
@@ -97,14 +99,14 @@ def test_after_a_restart_old_orders_are_refused_and_the_newest_apply_again(fleet
 
     assert fleet.drive(*old) == new
     agent = fleet.run.agent
-    assert (agent._releases._order, agent._recording._order.number) == (None, 0)
+    assert (fleet.run.part(Releases)._order, agent._parts.recording._order.number) == (None, 0)
     assert agent._driver.uplink._order == new[1].number
     assert fleet.hear(*new) == new, "a replay makes the cloud send nothing"
     assert fleet.follows(new)
 
     fleet.run.choice = JobChoice(fleet.owners, silent_logger())  # Its owner no longer sets the job.
     assert fleet.drive(old[0]) == [new[0]]
-    assert fleet.run.agent._releases._order is None
+    assert fleet.run.part(Releases)._order is None
 
 
 def test_a_log_request_is_answered_once_even_over_a_restart(fleet):

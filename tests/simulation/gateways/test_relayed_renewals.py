@@ -189,13 +189,13 @@ def test_a_bus_installs_only_a_later_certificate_of_its_ca_for_its_name_role_and
         assert bus.certificate == held
     bus.receive(pack(RenewalAnswer(node="bus", refusal="node_refused")))
     bus.receive(request.frame[:3] + pack(RenewalAnswer(node="bus"))[3:-1])
-    assert bus.link.tick(bus.state, 60.0) == (request,), "it keeps asking"
+    assert bus.link.request(bus.state, 60.0) == (request,), "it keeps asking"
 
     right = ask_cloud(depot, request.frame)
     bus.receive(pack(replace(right, authority=theirs.pem)))
     assert to_pem(bus.certificate) == right.certificate
     assert (bus.folder / "authority.crt").read_text() == ours.pem
-    assert bus.link.tick(bus.state, 7200.0) == ()
+    assert bus.link.request(bus.state, 7200.0) == ()
 
 
 def test_an_extended_authority_reaches_a_depot_and_its_bus(years, depot):
@@ -229,10 +229,10 @@ def test_a_bus_asks_only_when_due_in_a_gateways_cell_and_ever_less_often(years):
     assert bus.arrive() == ()
     years.pass_days(1)
     assert len(bus.arrive()) == 1
-    assert sum(len(bus.link.tick(bus.state, float(now))) for now in range(86_400)) < 35
-    bus.link.take(mqtt.Connected())
-    assert bus.link.tick(replace(bus.state, cell=topics.CLOUD_CELL), 86_400.0) == ()
-    assert len(bus.link.tick(bus.state, 86_400.0)) == 1
+    assert sum(len(bus.link.request(bus.state, float(now))) for now in range(86_400)) < 35
+    bus.link.handle(mqtt.Connected(), 86_400.0)
+    assert bus.link.request(replace(bus.state, cell=topics.CLOUD_CELL), 86_400.0) == ()
+    assert len(bus.link.request(bus.state, 86_400.0)) == 1
 
 
 def test_a_gateway_that_floods_the_cloud_holds_up_no_other(years):

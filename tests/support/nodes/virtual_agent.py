@@ -39,6 +39,7 @@ from hetertrain_core.storage.ledger import MemoryLedger
 from hetertrain_core.transport import mqtt
 from hetertrain_core.transport.pipes.pipe import DataChanged, ModelBuilt, TrainerReady, TrainFailed
 from hetertrain_vehicle.agent import Agent
+from hetertrain_vehicle.part import Part
 from hetertrain_vehicle.releases.assignment import JobChoice
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.trainer.process import trainer_supervisor
@@ -199,6 +200,10 @@ class Run(Host):
             self.agent.run()
         return self
 
+    def part[P: Part](self, kind: type[P]) -> P:
+        """Return the agent's part of this class."""
+        return next(part for part in self.agent._parts.all if isinstance(part, kind))
+
     def monotonic(self) -> float:
         return self.now
 
@@ -223,7 +228,7 @@ class Run(Host):
     def put(self, event, seconds: float = 0.0) -> None:
         """Have an event arrive after so long; signals go the way of a source's report."""
         is_signals = isinstance(event, SignalsHeard)
-        self.after(seconds, lambda: self.agent._hear(event) if is_signals else event)
+        self.after(seconds, lambda: self.agent._parts.signals.hear(event) if is_signals else event)
 
     def wake(self) -> None:
         self._is_woken = True

@@ -66,11 +66,11 @@ class Bus:
         )
         self.link = LinkRenewal(self.renewer, silent_logger())
         self._look()
-        self.link.take(mqtt.Connected())
-        return self.link.tick(self.state, 0.0)
+        self.link.handle(mqtt.Connected(), 0.0)
+        return self.link.request(self.state, 0.0)
 
     def receive(self, frame: bytes) -> None:
-        assert self.link.take(mqtt.Received(topics.inbox(self.name), frame))
+        assert self.link.handle(mqtt.Received(topics.inbox(self.name), frame), 0.0) == ()
         self._look()
 
     def _look(self) -> None:

@@ -11,7 +11,7 @@ from hetertrain._data.live.table import SignalsHeard
 from hetertrain_core.link.service import MAILBOX_EVENTS_MAX, Mailbox
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.messages import NodeState
-from hetertrain_vehicle import agent as agent_module
+from hetertrain_vehicle.assembly import rule_check, signal_feed
 from hetertrain_vehicle.trainer.process.trainer_supervisor import Said
 from tests.support.nodes.virtual_agent import NODE, Data, Run, plan
 
@@ -27,8 +27,8 @@ def run(tmp_path, monkeypatch) -> Run:
         tmp_path, Data(), key_holder_fingerprint=None, send_when=("Speed < 1",), signals="file:a"
     )
     run.source = SimpleNamespace(want=lambda *_: None, stop=lambda: None, late_seconds=0.0)
-    monkeypatch.setattr(agent_module, "source_of", lambda *_: run.source)
-    monkeypatch.setattr(agent_module, "resident_mib", lambda: run.sleep(CHECK_SECONDS) or 0)
+    monkeypatch.setattr(signal_feed, "source_of", lambda *_: run.source)
+    monkeypatch.setattr(rule_check, "resident_mib", lambda: run.sleep(CHECK_SECONDS) or 0)
     for tenth in range(1200):
         speed = tenth % 9 / 10 + 50 * (tenth >= 1000)
         run.put(SignalsHeard({"Speed": speed}, is_whole=False), tenth / 10)

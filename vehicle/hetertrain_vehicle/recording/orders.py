@@ -5,13 +5,12 @@ allows. The order is kept on the disk, so that recording needs no link.
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from hetertrain._data.live.table import SignalsHeard
+from hetertrain._data.live.table import SignalsHeard, SignalTable
 from hetertrain_core.base.errors import FrameError, StoreError
 from hetertrain_core.base.logging import Logger
 from hetertrain_core.link.host import REAL_HOST, Host
@@ -20,8 +19,10 @@ from hetertrain_core.protocol.messages import Assignment, WantedJob
 from hetertrain_core.protocol.private import PRIVATE_NEED
 from hetertrain_core.protocol.rules.recording import RecordingStatus, RecordPlan, RecordPlans
 from hetertrain_core.storage.files import write_whole
+from hetertrain_vehicle.part import Part, WantedSignals, WriteFile
 from hetertrain_vehicle.recording import ERASED
 from hetertrain_vehicle.releases.assignment import job_refusal
+from hetertrain_vehicle.rules.permission import Circumstances, Permission
 from hetertrain_vehicle.settings import VehicleSettings
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ DISK_SECONDS = 2.0
 long, to hide how much work there was."""
 
 
-class RecordOrders:
+class RecordOrders(Part):
     """Applies the control plane's recording orders, within the limits that the owner has set.
 
     The agent's thread owns this object. Only ``on_signals`` runs in the signal source's thread.
@@ -98,9 +99,7 @@ class RecordOrders:
         if self._settings.is_pinned:
             self._host.sleep(max(0.0, began + DISK_SECONDS - self._host.monotonic()))
 
-    def on_order(
-        self, order: Assignment, run_on_disk: Callable[[Callable[[], None]], None] = operator.call
-    ) -> None:
+    def on_order(self, order: Assignment, run_on_disk: WriteFile = operator.call) -> None:
         """Follow the newest order, as ``StoredAssignment`` has judged it. ``run_on_disk`` has it
         saved.
         """
@@ -161,6 +160,16 @@ class RecordOrders:
         if self._recorder is not None:
             self._recorder.on_signals(heard)
 
+    def want_signals(self, wanted: WantedSignals, _table: SignalTable, _now: float) -> None:
+        """Bring the recorder up to date, and add the signals and rates of its active plans."""
+        self.poll()
+        wanted.names |= self.names
+        wanted.rates |= self.rates
+
+    def report(self, known: Circumstances, _permission: Permission, _now: float) -> Circumstances:
+        """Add each plain job's status as of the last ``poll``, and the spans."""
+        return replace(known, recording=self._plain_statuses(), spans=self.spans())
+
     def poll(self) -> dict[str, str]:
         """Bring the recorder up to date, and return each plain job's ``RecordingStatus``."""
         self._statuses, private = dict(self.refusals), self._private()
@@ -175,6 +184,10 @@ class RecordOrders:
             self.names = frozenset(name for plan in active.values() for name in plan.signals)
             self.rates = {plan.rate for plan in active.values()}
             self._statuses |= {job: recorder.status(job, plan) for job, plan in allowed.items()}
+        return self._plain_statuses()
+
+    def _plain_statuses(self) -> dict[str, str]:
+        private = self._private()
         return {job: code.value for job, code in self._statuses.items() if job not in private}
 
     def spans(self) -> dict[str, tuple[int, int]]:

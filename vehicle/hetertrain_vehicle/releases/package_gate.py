@@ -62,11 +62,6 @@ class PackageGate:
         )
         return found
 
-    def make_room(self, now: float) -> None:
-        """Delete the files kept of earlier packages if the disk budget would stop training."""
-        if self._ledger.room_bytes(now) < 0:
-            self._bases.forget(self._bases.kept())
-
     def _judge(self, package: str, network: str, now: float) -> PackageDecision:
         file = self._downloads.find(package) or self._downloads.folder / f"{package}{PART}"
         if (read := read_outline(file)) is None:

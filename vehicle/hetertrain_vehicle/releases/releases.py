@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -15,10 +16,12 @@ from itertools import chain, zip_longest
 
 from pydantic import ValidationError
 
-from hetertrain._data.live.table import SignalTable
+from hetertrain._data.live.table import SignalsHeard, SignalTable
 from hetertrain._inference.released import FOLDER, REPORTS
 from hetertrain_core.base.errors import HetertrainError, PayloadError, StoreError
 from hetertrain_core.base.logging import Logger
+from hetertrain_core.link.uplink.received import DownloadCause
+from hetertrain_core.link.uplink.uplink import Uplink
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.frames import carries, unpack_as
 from hetertrain_core.protocol.messages import RELEASES_MAX, Assignment, ReleaseState
@@ -27,9 +30,11 @@ from hetertrain_core.releases.files.downloads import Downloads
 from hetertrain_core.releases.fit_file import FitFile
 from hetertrain_core.releases.messages import Alternatives, Publishers, Recall, Release, Shadows
 from hetertrain_core.releases.release import DECLINED, SHADOW, Manifest, files_of
+from hetertrain_core.releases.signed_states import StateSigner
 from hetertrain_core.releases.standing import NO_REASON, ReasonCode, Standing, Why
 from hetertrain_core.storage.modes import make_open_folder
 from hetertrain_core.storage.writer import nothing
+from hetertrain_vehicle.part import Part, WantedFile, WantedSignals
 from hetertrain_vehicle.releases.installation import (
     RETRY_SECONDS,
     AssignedRelease,
@@ -51,6 +56,7 @@ from hetertrain_vehicle.releases.release_states import failed, plain_state, rele
 from hetertrain_vehicle.releases.report_file import ReportFile
 from hetertrain_vehicle.releases.signal_check import SignalCheck
 from hetertrain_vehicle.releases.trust import check_trust
+from hetertrain_vehicle.rules.permission import Circumstances, Permission
 from hetertrain_vehicle.settings import VehicleSettings
 
 RunOnDisk = Callable[[Callable[[], None], Callable[[float], None]], None]
@@ -110,7 +116,7 @@ class _Assigned:
         )
 
 
-class Releases:
+class Releases(Part):
     """The released models of one vehicle; the agent's thread owns them."""
 
     def __init__(
@@ -123,6 +129,7 @@ class Releases:
         self._run = run
         self._log = log
         self.signal_check = SignalCheck(settings.directory, lambda save: run(save, nothing))
+        self._signer = StateSigner(settings.node)
         self._order: Assignment | None = None
         self._read_at = self._looked_at = math.inf
         self._refusal = ""
@@ -137,6 +144,33 @@ class Releases:
                     self._open(path.name)
         except OSError as error:
             self._log.error("releases_not_read", error=str(error))
+
+    def attach(self, uplink: Uplink) -> None:
+        """Sign the releases' states with the uplink's key from now on."""
+        self._signer.sign = uplink.signer
+
+    def on_order(self, order: Assignment, _run_on_disk: object) -> None:
+        """Take the order, unless the owner has set no ``fleet_key`` to verify releases with."""
+        if self._settings.fleet_key is not None:
+            self.take(order)
+
+    def on_signals(self, heard: SignalsHeard) -> None:
+        """Pass the source's report to the signal check, in the source's thread."""
+        self.signal_check.on_signals(heard)
+
+    def want_signals(self, wanted: WantedSignals, table: SignalTable, now: float) -> None:
+        """Add the offered models' inputs, if the vehicle has a source."""
+        if self._settings.signals is not None:
+            wanted.names = self.poll_signals(table, wanted.names, now)
+
+    def want_files(self) -> list[WantedFile]:
+        """Return the files of the releases that are being fetched."""
+        return [WantedFile(file, DownloadCause.RELEASE) for file in self.lacks]
+
+    def report(self, known: Circumstances, permission: Permission, now: float) -> Circumstances:
+        """Do what is due, and add the releases' states with their signature."""
+        states = self.look(permission.install, now)
+        return replace(known, releases=self._signer.signed(states, time.time(), now))
 
     @property
     def lacks(self) -> list[str]:

@@ -3,7 +3,6 @@
 import struct
 import time
 from datetime import UTC, datetime
-from unittest.mock import Mock
 
 import pytest
 
@@ -69,12 +68,10 @@ def test_an_agent_judges_a_time_rule_in_the_zone_of_the_moment(environment, tmp_
     time.tzset()
     settings = VehicleSettings(node="car", job="job", state_directory=tmp_path, train_when=(rule,))
     agent = Agent(settings, GivenTrainer(None))
-    agent._link, agent._driver = Mock(bytes_up=0, bytes_down=0), Mock()
-    for other in ("_use_link", "_evaluate", "_transfers", "_count_processor", "_renewal"):
-        environment.setattr(agent, other, Mock(), raising=False)
-    agent._check(0.0)
+    agent._start()
+    first = agent._rules.judge(0.0)
     zone.unlink()
     zone.write_bytes(zone_file(9))
-    agent._check(1.0)
-    agent._owner.close()
-    assert [bool(call.args[0]) for call in agent._driver.permit.call_args_list] == [False, True]
+    second = agent._rules.judge(1.0)
+    agent._end()
+    assert [bool(first.train), bool(second.train)] == [False, True]

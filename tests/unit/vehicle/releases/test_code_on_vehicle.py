@@ -59,7 +59,7 @@ class Car:
 
     def download(self) -> int:
         """Fetch and install the package; return the bytes that came."""
-        downloads, wire, node = self.agent()._downloads, FileWire(), uplink(tier="t3")
+        downloads, wire, node = self.agent()._context.downloads, FileWire(), uplink(tier="t3")
         server, name = FileServer(self.folder / "store", wire.publish), self.choice.lacks
         downloads.want([name])
         for now in range(100):
@@ -75,9 +75,9 @@ class Car:
     def start(self, run_id):
         """Return a driver that has been sent a version of this run, and its trainer."""
         agent, trainer = self.agent(), Wire()
-        agent._link, agent._trainer = SilentLink(), trainer
-        agent._settings.job_directory.mkdir(parents=True, exist_ok=True)
-        driver = agent._plain_driver(Store(agent._settings.job_directory / FILE))
+        agent._link, agent._context.trainer = SilentLink(), trainer
+        (folder := agent._context.settings.job_directory).mkdir(parents=True, exist_ok=True)
+        driver = agent._build_driver(Store(folder / FILE))
         driver.worker.layout, driver.worker.examples = LAYOUT, 100
         driver.recover(0.0)
         driver.tick(0.0)
