@@ -10,7 +10,7 @@ from itertools import count
 import numpy as np
 import pytest
 
-from hetertrain._task.arrays import layout_of_arrays, load_initial
+from hetertrain._arrays import layout_of_arrays, load_initial
 from hetertrain_cloud.aggregator.job_folder import prepare_job
 from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.store.checkpoints import STRATEGY, CheckpointStore, read_model

@@ -72,7 +72,7 @@ BUGS = [
     (rollout, "_wait", "is_stalled=", "is_stalled=False if True else ", "raises an alert", 4),
     (
         assigned_releases,
-        "order_for",
+        "assigned_releases",
         "_recall(order, rollout, labels, record)",
         "pass",
         "rollback reaches",

@@ -50,9 +50,9 @@ def test_a_trip_is_one_turn_and_downloads_only_what_has_changed(make):
 
 def test_a_decay_resumes_a_resting_car_once_although_its_power_is_cut(make, monkeypatch):
     fleet, orders = make(), []
-    car, order = fleet.vehicles[0], SimulatedTrainer.order
+    car, order = fleet.vehicles[0], SimulatedTrainer.command
     monkeypatch.setattr(
-        SimulatedTrainer, "order", lambda *given: (orders.append(given[1]), order(*given))
+        SimulatedTrainer, "command", lambda *given: (orders.append(given[1]), order(*given))
     )
     assert trip(fleet, car, 60)[0] == RECIPE.schedule.turn_steps
     assert trip(fleet, car, 60)[0] == 0

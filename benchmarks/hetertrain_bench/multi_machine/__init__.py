@@ -19,8 +19,8 @@ from typing import Any
 from hetertrain.site.alternatives import DATA_PARALLEL, ONE_DEVICE
 from hetertrain_bench.harness import Bench, Results, Target, worst
 from hetertrain_bench.multi_machine import models
-from hetertrain_bench.multi_machine.launcher import isolation_problem, run_isolated, run_ranks
 from hetertrain_bench.multi_machine.padding import calibrate
+from hetertrain_bench.ranks import isolation_problem, run_isolated, run_ranks
 from hetertrain_core.base.errors import SettingsError, SiteError
 
 MODELS = ("resnet18", "transformer")

@@ -19,8 +19,8 @@ from typing import Any
 import hetertrain
 from hetertrain_bench.harness import STOP_SECONDS, running
 from hetertrain_bench.multi_machine import JOB, depot
-from hetertrain_bench.multi_machine.launcher import torchrun
 from hetertrain_bench.multi_machine.padding import calibrate
+from hetertrain_bench.ranks import torchrun
 from hetertrain_core.base.errors import SiteError
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
 from hetertrain_lab.demo.monitor import await_condition

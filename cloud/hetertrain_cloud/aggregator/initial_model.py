@@ -10,9 +10,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from hetertrain._arrays import HEADLINE_KEY, load_initial
 from hetertrain._sandbox.built_model import TORCH_KEY, recorded_start, start_warm
 from hetertrain._task import FROZEN_KEY, frozen_of
-from hetertrain._task.arrays import HEADLINE_KEY, load_initial
 from hetertrain._task.names import CONVERTS_KEY, NAMES_KEY, names_metadata
 from hetertrain._task.pretrained import start_of
 from hetertrain._task.private import recorded_in, with_frozen

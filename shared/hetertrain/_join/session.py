@@ -29,8 +29,8 @@ from typing import Any, Self, SupportsFloat
 
 import numpy as np
 
+from hetertrain._arrays import Arrays, check_arrays, layout_of_arrays
 from hetertrain._join.agent_process import END_SECONDS, AgentProcess
-from hetertrain._task.arrays import Arrays, check_arrays, layout_of_arrays
 from hetertrain._task.failures import message_of, summarise
 from hetertrain._task.redaction import redacted_message
 from hetertrain_core.base.errors import AgentError, TrainError

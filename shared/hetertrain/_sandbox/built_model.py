@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from hetertrain._arrays import HEADLINE_KEY, write_initial
 from hetertrain._data.signal_task import declared_input
 from hetertrain._sandbox.task_declaration import check_declaration
 from hetertrain._task import (
@@ -24,7 +25,6 @@ from hetertrain._task import (
     make_task,
     read_tensors,
 )
-from hetertrain._task.arrays import HEADLINE_KEY, write_initial
 from hetertrain._task.conversion import Conversion
 from hetertrain._task.loading import fixed_class
 from hetertrain._task.names import names_metadata

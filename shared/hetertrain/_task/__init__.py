@@ -4,7 +4,7 @@ A task is named in settings as ``module:Class`` or by its file, and built withou
 trainer process of a vehicle and in the evaluator of the cloud. Nothing here imports torch, so that
 an agent that only relays vectors stays small.
 
-It may import ``_export`` and the layers below.
+It may import ``_arrays`` and the layers below.
 """
 
 from hetertrain._task.evaluating import evaluate, measure

@@ -19,9 +19,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from hetertrain._arrays import layout_of_arrays
 from hetertrain._join.agent_process import AgentProcess
 from hetertrain._join.session import Checkpoint, Session
-from hetertrain._task.arrays import layout_of_arrays
 from hetertrain._task.proximal import ProximalTerm
 from hetertrain.site import ranks
 from hetertrain.site.replica import Replica, unwrapped

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from hetertrain._sandbox.sandbox import weaknesses
-from hetertrain_bench.multi_machine.launcher import isolation_problem, run_ranks, torchrun
+from hetertrain_bench.ranks import isolation_problem, run_ranks, torchrun
 from tests.support.sites import fleet, on_ranks
 from tests.support.sites.namespace import FORKED_RANKS, run_forked
 from tests.support.waiting import WAIT_SECONDS

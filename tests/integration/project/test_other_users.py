@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from hetertrain_bench.multi_machine.launcher import isolation_problem
+from hetertrain_bench.ranks import isolation_problem
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as other users")
@@ -55,7 +55,7 @@ def test_a_recorder_of_another_user_writes_data_that_the_trainer_reads_and_sees_
 def test_an_ordinary_user_gets_a_namespace_and_keeps_their_id() -> None:
     # After a change of user, only a dumpable process may write its own files in /proc.
     code = (
-        "import ctypes, os; from hetertrain_bench.multi_machine.launcher import main; "
+        "import ctypes, os; from hetertrain_bench.ranks import main; "
         f"os.setgid({NOBODY}); os.setuid({NOBODY}); ctypes.CDLL(None).prctl(4, 1, 0, 0, 0); "
         "main(['/bin/sh', '-c', 'id -u; wc -l < /proc/net/route'])"
     )

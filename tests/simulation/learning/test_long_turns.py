@@ -115,9 +115,9 @@ def test_a_turn_whose_first_steps_do_all_the_work_counts_in_full(make, monkeypat
 
 
 def test_only_the_steps_beyond_a_short_turn_are_extra(make, monkeypatch):
-    fleet, orders, order = make(step_seconds=0.01), [], SimulatedTrainer.order
+    fleet, orders, order = make(step_seconds=0.01), [], SimulatedTrainer.command
     monkeypatch.setattr(
-        SimulatedTrainer, "order", lambda *given: (orders.append(given[1]), order(*given))
+        SimulatedTrainer, "command", lambda *given: (orders.append(given[1]), order(*given))
     )
     trip(fleet, fleet.vehicles[0], 60)
     assert sum(each.steps for each in orders if not each.is_extra) == 8

@@ -249,7 +249,7 @@ def test_a_target_respects_the_direction_and_the_page_escapes_names(learning, tm
 
 
 def test_json_has_null_for_what_is_not_finite(capsys) -> None:
-    cli._print_json("try", {}, {"values": [math.nan, math.inf]})
+    cli.print_results("try", {}, {"values": [math.nan, math.inf]})
     assert json.loads(capsys.readouterr().out)["results"] == {"values": [None, None]}
 
 

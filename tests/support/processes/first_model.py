@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from hetertrain._arrays import write_initial
 from hetertrain._task import build_model, layout_of, load_task, read_tensors
-from hetertrain._task.arrays import write_initial
 
 TASK = "hetertrain_lab.driving:DrivingTask"
 

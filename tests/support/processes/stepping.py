@@ -14,7 +14,7 @@ from multiprocessing.connection import Connection, Pipe
 
 import numpy as np
 
-from hetertrain._task.arrays import layout_of_arrays
+from hetertrain._arrays import layout_of_arrays
 from hetertrain_core.protocol.description import ModelDescription
 from hetertrain_core.protocol.messages import TrainCommand, Trained
 from hetertrain_core.transport.pipes.pipe import TrainerEnd, TrainerReady

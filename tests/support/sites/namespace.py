@@ -8,7 +8,7 @@ import tempfile
 from contextlib import contextmanager, suppress
 from unittest.mock import patch
 
-from hetertrain_bench.multi_machine.launcher import isolated
+from hetertrain_bench.ranks import isolated
 from tests.support.paths import ROOT
 from tests.support.processes import commands, fork_server
 from tests.support.waiting import WAIT_SECONDS

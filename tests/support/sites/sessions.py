@@ -20,8 +20,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import hetertrain
 from hetertrain import site
+from hetertrain._arrays import layout_of_arrays, write_initial
 from hetertrain._task import FROZEN_KEY
-from hetertrain._task.arrays import layout_of_arrays, write_initial
 from hetertrain.site.ranks import all_gather, broadcast
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_core.base.errors import LayoutError, SiteError, TrainError

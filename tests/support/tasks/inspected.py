@@ -3,7 +3,7 @@
 from copy import copy
 
 from hetertrain._task import Node, build_model, evaluate
-from hetertrain_vehicle import dry_run
+from hetertrain_vehicle.dry_run import inspection
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 
@@ -12,19 +12,19 @@ def warnings_of(task, node=None, **options):
 
 
 def findings_of(task, node=None, *, is_private=False):
-    frozen = dry_run.inspect_frozen(task, build_model(task, None), type(task))
+    frozen = inspection.inspect_frozen(task, build_model(task, None), type(task))
     trainer = Trainer(task, node or Node(id="car"))
     for _ in range(2):
         trainer.step()
     metrics, examples = evaluate(task, trainer.model, trainer.node)
-    values = dry_run.TaskValues(task)
+    values = inspection.TaskValues(task)
     found = [
         *frozen,
-        *dry_run.inspect_evaluation(trainer, {} if examples == 0 else metrics),
-        *dry_run.inspect_steps(trainer, is_private=is_private),
+        *inspection.inspect_evaluation(trainer, {} if examples == 0 else metrics),
+        *inspection.inspect_steps(trainer, is_private=is_private),
     ]
     if found:  # A faulty task may not get any further.
         return found
-    assert dry_run.finish_epoch(trainer, 0.1) is None
-    rebuilt = dry_run.Rebuilt(trainer, copy(task), (), evaluates=examples != 0)
+    assert inspection.finish_epoch(trainer, 0.1) is None
+    rebuilt = inspection.Rebuilt(trainer, copy(task), (), evaluates=examples != 0)
     return [finding for finding, _ in rebuilt.inspect(values.learnt(task))] + rebuilt.notes

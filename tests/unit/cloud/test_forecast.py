@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hetertrain._task.arrays import save_initial
+from hetertrain._arrays import save_initial
 from hetertrain_cloud.client.parsing import parse
 from hetertrain_cloud.forecast.activity import Workload
 from hetertrain_cloud.forecast.costs import estimate, rounded

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from hetertrain._task.arrays import layout_of_arrays
+from hetertrain._arrays import layout_of_arrays
 from hetertrain_cloud.aggregator.merge.class_pool import ClassPool, are_unlike, fleet_shares
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_core import codec

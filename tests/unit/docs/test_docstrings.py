@@ -16,9 +16,9 @@ import numpy as np
 import pytest
 
 import hetertrain
+from hetertrain._arrays import load_initial
 from hetertrain._inference.released import Released
 from hetertrain._task import build_model, evaluate
-from hetertrain._task.arrays import load_initial
 from hetertrain_tools.reference import public
 from hetertrain_tools.reference.exports import split_example
 from tests.support.logs.camera import START, write_images

@@ -4,4 +4,6 @@
 that need an ``AgentContext``, because they join several of the packages below. A part that needs
 no context belongs to the package of its subject. Only ``agent`` imports this package, which may
 import all of the vehicle except ``agent``, ``commands`` and ``cli``.
+
+It may import ``dry_run``, ``private``, ``queries`` and the layers below.
 """

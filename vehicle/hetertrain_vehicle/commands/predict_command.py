@@ -20,7 +20,7 @@ from hetertrain._data.logs.split import DATED_SECONDS
 from hetertrain_core.base.text import printable
 
 if TYPE_CHECKING:
-    from hetertrain._inference import Prediction
+    from hetertrain._inference.prediction import Prediction
 
 VALUES_SHOWN = 8
 
@@ -47,7 +47,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _run(arguments: argparse.Namespace) -> int:
     from hetertrain._data.logs.tabular.table_options import TABLE_OPTIONS
-    from hetertrain._inference import predictions
+    from hetertrain._inference.predictions import predictions
 
     names = ("config", "folder", "signals", "replay", "dbc", "calibrate", *TABLE_OPTIONS)
     options = {name: value for name in names if (value := getattr(arguments, name)) is not None}

@@ -1,33 +1,4 @@
-"""The dry run of a task. It also finds the mistakes with which a task runs without an error, but
-learns little or nothing, or releases something else than it evaluates.
-
-A finding is an error only if no sound task explains the evidence. An inspection never raises: what
-it cannot examine, it does not judge. A sound task costs two more evaluations, and the steps of a
-short epoch.
+"""The dry run, which takes a task through what the cloud and a vehicle will do with it.
 
 It may import ``recording`` and the layers below.
 """
-
-from hetertrain_vehicle.dry_run.attributes import TaskValues
-from hetertrain_vehicle.dry_run.epoch import finish_epoch
-from hetertrain_vehicle.dry_run.evaluation import inspect_evaluation
-from hetertrain_vehicle.dry_run.files import inspect_files
-from hetertrain_vehicle.dry_run.frozen import inspect_frozen
-from hetertrain_vehicle.dry_run.rebuilt import Rebuilt
-from hetertrain_vehicle.dry_run.split import SplitCheck
-from hetertrain_vehicle.dry_run.state import inspect_state, list_state
-from hetertrain_vehicle.dry_run.steps import inspect_optimizer, inspect_steps
-
-__all__ = [
-    "Rebuilt",
-    "SplitCheck",
-    "TaskValues",
-    "finish_epoch",
-    "inspect_evaluation",
-    "inspect_files",
-    "inspect_frozen",
-    "inspect_optimizer",
-    "inspect_state",
-    "inspect_steps",
-    "list_state",
-]

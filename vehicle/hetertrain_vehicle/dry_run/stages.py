@@ -52,9 +52,9 @@ from hetertrain_core.protocol.messages import TrainCommand
 from hetertrain_core.protocol.model import plain_integers
 from hetertrain_core.releases.packages import hub_files
 from hetertrain_core.storage.spill import SPILL_BYTES_MIN, Spill, trim_heap
-from hetertrain_vehicle import dry_run
+from hetertrain_vehicle.dry_run import inspection
+from hetertrain_vehicle.dry_run.inspection.rebuilt import NOT_COMPARED, Located, placed
 from hetertrain_vehicle.dry_run.real_calls import RealCalls
-from hetertrain_vehicle.dry_run.rebuilt import NOT_COMPARED, Located, placed
 from hetertrain_vehicle.trainer.commands import carry_out_command
 from hetertrain_vehicle.trainer.optimizer.eager_optimizers import defer_compiler
 from hetertrain_vehicle.trainer.trainer import Trainer, start_trainer
@@ -114,7 +114,7 @@ class _DryRunStages:
         self._begin(DryRunStage.BUILD)
         sys.path[:0] = self._asked["path"]
         self._scratch.mkdir(parents=True, exist_ok=True)
-        self._split = dry_run.SplitCheck(self._asked["task"])
+        self._split = inspection.SplitCheck(self._asked["task"])
         with self._split.entropy.applied():
             self._class = find_task(self._asked["task"])
         stages.method = self._class.model
@@ -138,7 +138,7 @@ class _DryRunStages:
             self._answer()
             return
         node, trainer, metadata = self._node(), None, {}
-        frozen = dry_run.inspect_frozen(self._cloud.task, self._cloud.model, self._new_task)
+        frozen = inspection.inspect_frozen(self._cloud.task, self._cloud.model, self._new_task)
         self._add(frozen, self._class.model)
         self._metadata = self._cloud.metadata(self._trained)
         if node is None:
@@ -261,13 +261,13 @@ class _DryRunStages:
         self._begin(DryRunStage.EVALUATE, self._class.evaluate)
         self._load_evaluated(trainer)
         self._evaluate(trainer)
-        self._values = dry_run.TaskValues(trainer.task)
+        self._values = inspection.TaskValues(trainer.task)
         return trainer
 
     def _check_state(self, trainer: Trainer) -> None:
-        self._state = dry_run.list_state(trainer)
+        self._state = inspection.list_state(trainer)
         self._heads = trainer.classes.heads if self._offsets_classes else None
-        for finding, method in dry_run.inspect_state(trainer, self._rates):
+        for finding, method in inspection.inspect_state(trainer, self._rates):
             self._add([finding], method)
 
     def _start(self, node: Node, state: TrainerState) -> Trainer:
@@ -363,22 +363,22 @@ class _DryRunStages:
         self._begin(DryRunStage.INSPECT)
         if trainer is None:
             if not is_private:
-                found = dry_run.inspect_optimizer(self._cloud.task, self._cloud.model)
+                found = inspection.inspect_optimizer(self._cloud.task, self._cloud.model)
                 self._add(found, self._class.optimizer)
             return
         self._load_evaluated(trainer)  # An examination may have trained a cached model.
-        of_evaluation = dry_run.inspect_evaluation(trainer, self._to_inspect)
+        of_evaluation = inspection.inspect_evaluation(trainer, self._to_inspect)
         self._free(trainer)
-        of_steps = dry_run.inspect_steps(trainer, is_private=is_private)
+        of_steps = inspection.inspect_steps(trainer, is_private=is_private)
         self._free(trainer)
         if of_evaluation:
             # Until an epoch's end has fitted a threshold, all weights may raise the same alarms.
             with suppress(Exception, SystemExit):
-                if not dry_run.finish_epoch(trainer, self._epoch_seconds()):
+                if not inspection.finish_epoch(trainer, self._epoch_seconds()):
                     metrics = trainer.measure()
                     if metrics != self._to_inspect:
                         of_evaluation = (
-                            dry_run.inspect_evaluation(trainer, metrics) and of_evaluation
+                            inspection.inspect_evaluation(trainer, metrics) and of_evaluation
                         )
         # The job may never evaluate, or go by another metric than the one that was inspected.
         headline = self._asked["headline"]
@@ -442,13 +442,13 @@ class _DryRunStages:
         if trainer is not None:
             try:
                 self._load_evaluated(trainer)
-                if error := dry_run.finish_epoch(trainer, self._epoch_seconds()):
+                if error := inspection.finish_epoch(trainer, self._epoch_seconds()):
                     cause = describe(error, code=self._stages.code)
                     # The epoch was cut short, which may be the cause.
                     text = f"training fails at the end of an epoch: {cause}"
                     self._findings.append(suspicion("epoch_failed", text))
                 self._free(trainer)
-                rebuilt = dry_run.Rebuilt(
+                rebuilt = inspection.Rebuilt(
                     trainer,
                     self._new_task(),
                     self._real.calls,
@@ -462,7 +462,7 @@ class _DryRunStages:
             except Exception as failure:  # The inspection's steps may have broken the model.
                 self._notes.append(f"{NOT_COMPARED}: {describe(failure, code=self._stages.code)}")
         if exported is not None and self._class.export is not Task.export:
-            files = dry_run.inspect_files(rebuilt, *exported, is_trained=False)
+            files = inspection.inspect_files(rebuilt, *exported, is_trained=False)
             self._notes += files.notes
             of_model = files.merged(of_model, self._class.export)
         for finding, method in of_model:

@@ -23,9 +23,9 @@ import pandas as pd
 from onnx import TensorProto, helper, numpy_helper
 
 from hetertrain._data.logs import cache_files
-from hetertrain._inference import predictions
 from hetertrain._inference.calibration.class_calibration import ClassCalibration
 from hetertrain._inference.graph.runtime import ONE_CPU_THREAD
+from hetertrain._inference.predictions import predictions
 from hetertrain._inference.shadow.shadow_process import open_session
 from hetertrain_bench.cost.inference import install
 from hetertrain_bench.cost.recording import JOB

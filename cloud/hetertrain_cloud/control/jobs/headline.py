@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from safetensors import SafetensorError
 
-from hetertrain._task.arrays import HEADLINE_KEY
+from hetertrain._arrays import HEADLINE_KEY
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.parameters import headline_of
 from hetertrain_cloud.control.stores import Stores

@@ -16,8 +16,8 @@ from pathlib import Path
 from safetensors import SafetensorError
 from sqlalchemy import select
 
+from hetertrain._arrays import load_initial
 from hetertrain._sandbox.task_declaration import TaskDeclaration
-from hetertrain._task.arrays import load_initial
 from hetertrain._task.names import Names, recorded_names
 from hetertrain_cloud.control.bucket.placement import is_to_run
 from hetertrain_cloud.control.db.database import Database

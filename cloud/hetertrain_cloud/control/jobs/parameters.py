@@ -10,8 +10,8 @@ from typing import Any
 
 from safetensors import SafetensorError
 
+from hetertrain._arrays import LAYOUT_KEY, load_initial
 from hetertrain._sandbox.task_process import INITIAL_MODEL, Described, describe_task, try_task
-from hetertrain._task.arrays import LAYOUT_KEY, load_initial
 from hetertrain._task.names import Names, recorded_names
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.jobs.task_code import folders_for, is_installed, modified_at

@@ -13,8 +13,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from hetertrain._arrays import load_initial
 from hetertrain._sandbox.task_process import examine_task
-from hetertrain._task.arrays import load_initial
 from hetertrain._task.private import Suitability, examine_layout, origin_of, recorded_in, weight_rms
 from hetertrain_cloud.control.jobs.task_code import folders_for, modified_at
 from hetertrain_cloud.control.stored_package import StoredPackage

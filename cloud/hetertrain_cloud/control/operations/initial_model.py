@@ -13,10 +13,10 @@ from pathlib import Path
 
 from safetensors import SafetensorError
 
+from hetertrain._arrays import HEADLINE_KEY, LAYOUT_KEY, load_initial
 from hetertrain._sandbox.built_model import ORIGIN_KEY, START_KEY, TORCH_KEY, Beginning, origin_mark
 from hetertrain._sandbox.stages import InconclusiveError
 from hetertrain._sandbox.task_process import INITIAL_MODEL, StartError, try_task
-from hetertrain._task.arrays import HEADLINE_KEY, LAYOUT_KEY, load_initial
 from hetertrain._task.conversion import Conversion
 from hetertrain._task.private import origin_of
 from hetertrain_cloud.control.db.problems import ProblemError, conflict

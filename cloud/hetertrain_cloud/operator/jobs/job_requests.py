@@ -211,7 +211,7 @@ def _check_initial_model(file: Path, *, has_task: bool) -> None:
     """Refuse a file that no job could begin with. Only a task can tell whether weights fit it."""
     from safetensors import SafetensorError, safe_open
 
-    from hetertrain._task.arrays import load_initial
+    from hetertrain._arrays import load_initial
 
     try:
         with safe_open(file, framework="numpy") as opened:

@@ -13,8 +13,8 @@ from hetertrain._task.device import forked_rng
 from hetertrain_core.base.acceptance import Finding, suspicion
 from hetertrain_lab.sim.learning.arrival import GrowingFolder, with_share
 from hetertrain_lab.trial.checks.probe import Probe
-from hetertrain_vehicle.dry_run.rows import count_moved, read_split
-from hetertrain_vehicle.dry_run.split import BY_KEY
+from hetertrain_vehicle.dry_run.inspection.rows import count_moved, read_split
+from hetertrain_vehicle.dry_run.inspection.split import BY_KEY
 
 SHARES = (0.5, 1.0)
 VEHICLES_MAX = 3

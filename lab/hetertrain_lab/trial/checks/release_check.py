@@ -21,10 +21,9 @@ from hetertrain_core.base.acceptance import Finding, suspicion
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.trial.checks.dry_run import exporter_silenced
 from hetertrain_lab.trial.checks.probe import Probe
-from hetertrain_vehicle import dry_run
-from hetertrain_vehicle.dry_run.files import OTHER_FILE, FileFindings
-from hetertrain_vehicle.dry_run.real_calls import RealCalls
-from hetertrain_vehicle.dry_run.rebuilt import (
+from hetertrain_vehicle.dry_run import inspection
+from hetertrain_vehicle.dry_run.inspection.files import OTHER_FILE, FileFindings
+from hetertrain_vehicle.dry_run.inspection.rebuilt import (
     NOT_COMPARED,
     OTHER_MODEL,
     Located,
@@ -32,6 +31,7 @@ from hetertrain_vehicle.dry_run.rebuilt import (
     placed,
     rebuild,
 )
+from hetertrain_vehicle.dry_run.real_calls import RealCalls
 from hetertrain_vehicle.trainer.optimizer.schedules import TrainingProgress
 
 EPOCH_SECONDS_MAX, VEHICLES_MAX = 5.0, 32
@@ -96,10 +96,10 @@ def _inspect_model(
     trainer.load(best.vector, best.integers)
     with real.recorded(trainer.model):
         trainer.step()
-    values = dry_run.TaskValues(trainer.task)
+    values = inspection.TaskValues(trainer.task)
     if progress is not None:
         trainer.progress = progress
-    dry_run.finish_epoch(trainer, EPOCH_SECONDS_MAX)
+    inspection.finish_epoch(trainer, EPOCH_SECONDS_MAX)
     trainer.load(best.vector, best.integers)
     rebuilt = Rebuilt(
         trainer, fleet.new_task(), real.calls, evaluates=True, exports=probe.settings.exports
@@ -118,4 +118,4 @@ def _inspect_files(probe: Probe, rebuilt: Rebuilt, *, is_trained: bool) -> FileF
         with verification.applied(), on_processor(model):
             task.export(model, folder := Path(name))
         verdict = judge_export(task, lambda: rebuilt.model, folder, verification)
-        return dry_run.inspect_files(rebuilt, folder, verdict, is_trained=is_trained)
+        return inspection.inspect_files(rebuilt, folder, verdict, is_trained=is_trained)

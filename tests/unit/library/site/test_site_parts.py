@@ -11,7 +11,7 @@ import torch
 from hetertrain import site
 from hetertrain.site.batches import count_examples, kept
 from hetertrain.site.stage import micro_batch_sizes
-from hetertrain_bench.multi_machine.launcher import isolation_problem, run_isolated
+from hetertrain_bench.ranks import isolation_problem, run_isolated
 from hetertrain_core.base.errors import SettingsError, SiteError, TrainError
 
 needs_namespace = pytest.mark.skipif(bool(isolation_problem()), reason=isolation_problem())

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hetertrain._task.arrays import layout_of_arrays, load_initial, save_initial, write_initial
+from hetertrain._arrays import layout_of_arrays, load_initial, save_initial, write_initial
 from hetertrain_core.base.errors import LayoutError, SettingsError, TrainError
 from hetertrain_core.learning.layout import ParameterLayout, Role
 
@@ -78,7 +78,7 @@ def test_a_file_that_is_no_model_is_refused(content: bytes | None, tmp_path: Pat
 def test_the_client_is_imported_when_it_is_used() -> None:
     code = (
         "import sys, hetertrain\n"
-        "assert not {'hetertrain._join', 'hetertrain._task.arrays', 'pydantic'} & {*sys.modules}\n"
+        "assert not {'hetertrain._join', 'hetertrain._arrays', 'pydantic'} & {*sys.modules}\n"
         "hetertrain.join, hetertrain.Session, hetertrain.Checkpoint, hetertrain.save_initial\n"
         "sys.exit('torch' in sys.modules)"
     )

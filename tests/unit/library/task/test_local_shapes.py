@@ -7,8 +7,8 @@ from pydantic import BaseModel
 from torch import nn
 
 from hetertrain import Node, Task
+from hetertrain._arrays import layout_of_arrays
 from hetertrain._task import build_model, layout_of
-from hetertrain._task.arrays import layout_of_arrays
 from hetertrain._task.private import examine
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.protocol.description import ModelDescription

@@ -12,9 +12,9 @@ from torch import nn
 
 import hetertrain
 from hetertrain import Node, Task
+from hetertrain._arrays import layout_of_arrays
 from hetertrain._sandbox.task_process import export_task
 from hetertrain._task import FROZEN_KEY, PARAMETERS_KEY, make_task, read_tensors
-from hetertrain._task.arrays import layout_of_arrays
 from hetertrain_cloud.aggregator.initial_model import from_task
 from hetertrain_core.base.errors import LayoutError, TaskError
 from hetertrain_core.learning.layout import ParameterLayout

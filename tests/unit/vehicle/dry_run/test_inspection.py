@@ -10,8 +10,8 @@ from torch.utils.checkpoint import checkpoint
 from hetertrain import Node, Task
 from hetertrain._task import build_model, read_tensors
 from hetertrain_core.base.acceptance import TASK_REFUSALS
-from hetertrain_vehicle import dry_run
-from hetertrain_vehicle.dry_run import steps
+from hetertrain_vehicle.dry_run import inspection
+from hetertrain_vehicle.dry_run.inspection import steps
 from hetertrain_vehicle.trainer.trainer import Trainer
 from tests.support.tasks.inspected import findings_of, warnings_of
 
@@ -406,29 +406,29 @@ def test_a_private_job_is_judged_without_the_optimiser_that_it_replaces():
 def test_a_sound_task_takes_two_steps_and_a_slow_one_no_more_than_its_time(monkeypatch):
     sound, slow = (Trainer(each, Node(id="car")) for each in (task(), task(every(32))))
     monkeypatch.setattr(steps, "monotonic", lambda: 6.5 * slow.num_steps)
-    assert dry_run.inspect_steps(sound) == []
-    assert dry_run.inspect_steps(slow)[0].text.startswith("5 of 5 steps")
+    assert inspection.inspect_steps(sound) == []
+    assert inspection.inspect_steps(slow)[0].text.startswith("5 of 5 steps")
     assert sound.num_steps == 2
 
 
 def test_the_model_keeps_its_values():
     trainer = Trainer(task(BFLOAT, local=("head.bias",)), Node(id="car"))
     before = copy.deepcopy(dict(read_tensors(trainer.model)))
-    dry_run.inspect_evaluation(trainer, trainer.measure())
-    dry_run.inspect_steps(trainer)
+    inspection.inspect_evaluation(trainer, trainer.measure())
+    inspection.inspect_steps(trainer)
     assert all((before[name] == each).all() for name, each in read_tensors(trainer.model).items())
 
 
 @pytest.mark.parametrize("name", ["optimises a part", "optimises a copy", "bfloat16"])
 def test_without_data_the_optimiser_of_the_default_step_is_judged(name):
     mistaken, text = MISTAKES[name]
-    (finding,) = dry_run.inspect_optimizer(mistaken, build_model(mistaken, None))
+    (finding,) = inspection.inspect_optimizer(mistaken, build_model(mistaken, None))
     assert (text in finding.text, finding.is_error) == (True, name in PROVEN)
 
 
 @pytest.mark.parametrize("name", ["two optimisers", "a frozen body", "sparse", "a teacher"])
 def test_without_data_a_sound_task_gets_no_warning(name):
-    assert dry_run.inspect_optimizer(IDIOMS[name], build_model(IDIOMS[name], None)) == []
+    assert inspection.inspect_optimizer(IDIOMS[name], build_model(IDIOMS[name], None)) == []
 
 
 def fine_tuned(*, is_loaded, is_frozen, is_head_loaded=False):
@@ -461,6 +461,6 @@ def test_a_loss_that_broadcasts_outputs_against_targets_is_named(shape, is_named
     def loss(_self, model, batch):
         return nn.functional.mse_loss(model(batch[0]).sum(1, keepdim=True), torch.ones(shape))
 
-    found = dry_run.inspect_steps(Trainer(task(loss=loss), Node(id="car")))
+    found = inspection.inspect_steps(Trainer(task(loss=loss), Node(id="car")))
     text = "shape [29, 1] with targets of shape [29]"
     assert [text in each.text and each.is_error for each in found] == [True] * is_named

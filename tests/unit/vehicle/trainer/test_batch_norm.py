@@ -15,7 +15,7 @@ from hetertrain_core.learning.batch_norm.reports import WHILE_FIXED, decode_repo
 from hetertrain_core.learning.recipe import RECIPE
 from hetertrain_core.protocol.messages import TrainCommand
 from hetertrain_core.protocol.model import Checkpoint
-from hetertrain_vehicle.dry_run import inspect_optimizer, inspect_steps
+from hetertrain_vehicle.dry_run.inspection import inspect_optimizer, inspect_steps
 from hetertrain_vehicle.trainer.commands import carry_out_command
 from hetertrain_vehicle.trainer.trainer import Trainer
 from tests.support.tasks.ordinary_models import Loads

@@ -7,7 +7,7 @@ import pytest
 from hetertrain import Node
 from hetertrain._cli import main
 from hetertrain._sandbox.dry_run import DryRun, run_dry_here
-from hetertrain_vehicle.dry_run import steps
+from hetertrain_vehicle.dry_run.inspection import steps
 from hetertrain_vehicle.dry_run.stages import run_stages
 from tests.support.tasks.offset_classifiers import COUNTS, HEAD, Skewed
 

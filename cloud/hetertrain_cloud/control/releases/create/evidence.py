@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from hetertrain._task.arrays import load_initial
+from hetertrain._arrays import load_initial
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.groups import Groups, read_groups

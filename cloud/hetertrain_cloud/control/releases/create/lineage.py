@@ -12,8 +12,8 @@ from safetensors import SafetensorError, safe_open
 from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
+from hetertrain._arrays import load_initial
 from hetertrain._export import WEIGHTS
-from hetertrain._task.arrays import load_initial
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.decisions.lifecycle import OFFERED
 from hetertrain_cloud.store.file_store import FileStore

@@ -5,8 +5,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from safetensors.numpy import load, save
 
+from hetertrain._arrays import load_initial, save_initial
 from hetertrain._sandbox.sandbox import weaknesses
-from hetertrain._task.arrays import load_initial, save_initial
 from hetertrain_cloud.aggregator.initial_model import from_file
 from hetertrain_cloud.control import stored_package
 from hetertrain_cloud.control.db.tables import Release

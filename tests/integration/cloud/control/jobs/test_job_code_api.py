@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from hetertrain._arrays import HEADLINE_KEY, write_initial
 from hetertrain._sandbox.built_model import ORIGIN_KEY, origin_mark
-from hetertrain._task.arrays import HEADLINE_KEY, write_initial
 from hetertrain._task.private import origin_of
 from hetertrain_cloud.console.screens import job_form
 from hetertrain_cloud.control.db.tables import Job

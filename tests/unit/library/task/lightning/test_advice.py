@@ -16,7 +16,7 @@ from hetertrain._task.failures import describe
 from hetertrain._task.tensors import check_optimizer
 from hetertrain_core.base.errors import NoDataError, TaskError
 from hetertrain_core.releases.packages.task_imports import needed_libraries
-from hetertrain_vehicle.dry_run import inspect_optimizer
+from hetertrain_vehicle.dry_run.inspection import inspect_optimizer
 from tests.support.tasks.lightning_modules import ROWS, scheduled, task_of, trained
 
 

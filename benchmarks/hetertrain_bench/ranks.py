@@ -2,7 +2,7 @@
 
 torchrun's store listens on all interfaces, and ranks unpickle what they receive. In the namespace
 nobody else can reach them, and they reach nobody: start a broker that they need inside it too.
-``python -m hetertrain_bench.multi_machine.launcher COMMAND…`` runs any command there.
+``python -m hetertrain_bench.ranks COMMAND…`` runs any command there.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ OUTPUT_CHARACTERS = 6000
 
 def isolated(command: Sequence[str]) -> list[str]:
     """Return a command line that runs ``command`` in a new namespace, with the same process id."""
-    return [sys.executable, "-m", "hetertrain_bench.multi_machine.launcher", *command]
+    return [sys.executable, "-m", "hetertrain_bench.ranks", *command]
 
 
 @cache

@@ -46,15 +46,15 @@ from hetertrain._task.lightning.transfer import UndoneTransfers, has_transfer_ho
 from hetertrain_core.base.acceptance import Finding
 from hetertrain_core.base.text import first_of
 from hetertrain_core.learning.layout import Integers, Vector
-from hetertrain_vehicle.dry_run.attributes import (
+from hetertrain_vehicle.dry_run.inspection.attributes import (
     Attribute,
     model_attributes,
     weighs_a_term,
     with_stand_in,
     with_values,
 )
-from hetertrain_vehicle.dry_run.evaluation import disturbed
-from hetertrain_vehicle.dry_run.steps import NAMES_SHOWN, restored
+from hetertrain_vehicle.dry_run.inspection.evaluation import disturbed
+from hetertrain_vehicle.dry_run.inspection.steps import NAMES_SHOWN, restored
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 OTHER_MODEL = "a release would not be the model that the vehicle evaluates"

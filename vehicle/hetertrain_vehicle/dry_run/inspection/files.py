@@ -35,7 +35,7 @@ from hetertrain._task.tensors import StateArrays
 from hetertrain_core.base.acceptance import Finding, suspicion
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.learning.layout import Array
-from hetertrain_vehicle.dry_run.rebuilt import Located, Rebuilt
+from hetertrain_vehicle.dry_run.inspection.rebuilt import Located, Rebuilt
 
 OTHER_FILE = "a release's file may not have the stated metrics"
 """How each finding about a compared file begins."""

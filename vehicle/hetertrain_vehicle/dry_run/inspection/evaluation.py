@@ -31,7 +31,7 @@ from hetertrain_core.base.acceptance import Finding
 from hetertrain_core.base.text import first_of
 from hetertrain_core.evaluation.evaluation import Result, headline_name
 from hetertrain_core.learning.layout import FLOATS, Integers, ParameterLayout, Role, Vector
-from hetertrain_vehicle.dry_run.steps import NAMES_SHOWN, restored
+from hetertrain_vehicle.dry_run.inspection.steps import NAMES_SHOWN, restored
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 SECONDS_MAX = 60.0

@@ -25,7 +25,7 @@ from hetertrain_core.base.acceptance import Finding, suspicion
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.base.text import first_of
 from hetertrain_core.learning.layout import Integers, Vector
-from hetertrain_vehicle.dry_run.watch import StepWatch, Watched
+from hetertrain_vehicle.dry_run.inspection.watch import StepWatch, Watched
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 STEPS_MIN, STEPS_MAX, SECONDS_MAX = 2, 128, 30.0

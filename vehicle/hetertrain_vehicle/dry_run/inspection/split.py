@@ -19,8 +19,8 @@ from torch import nn
 from hetertrain._task import Task, find_task, make_task
 from hetertrain._task.failures import code_of
 from hetertrain_core.base.acceptance import Finding
-from hetertrain_vehicle.dry_run.entropy import EntropyWatch
-from hetertrain_vehicle.dry_run.rows import (
+from hetertrain_vehicle.dry_run.inspection.entropy import EntropyWatch
+from hetertrain_vehicle.dry_run.inspection.rows import (
     MOVED_MIN,
     ModelRows,
     Split,
