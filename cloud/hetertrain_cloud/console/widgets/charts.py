@@ -13,6 +13,7 @@ import nicegui
 from nicegui.element import Element
 
 from hetertrain_cloud.client.parsing import time_as_sent
+from hetertrain_cloud.console.gate import STATIC
 from hetertrain_cloud.console.widgets.elements import Region, empty
 from hetertrain_cloud.schemas.fleet import SampleShown
 from hetertrain_cloud.schemas.jobs import Measurement
@@ -78,7 +79,7 @@ _COMMON: dict[str, Any] = {
 }
 
 
-class Chart(Element, component="static/chart.js", esm=_ESM):
+class Chart(Element, component=STATIC / "chart.js", esm=_ESM):
     """A chart; its colours are names of the style sheet, such as ``var(--accent)``."""
 
     def __init__(self, classes: str = "") -> None:

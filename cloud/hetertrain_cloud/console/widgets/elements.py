@@ -18,6 +18,7 @@ from nicegui.elements.mixins.text_element import TextElement
 
 from hetertrain_cloud.client.parsing import time_as_sent
 from hetertrain_cloud.console.connection import keep_listeners
+from hetertrain_cloud.console.gate import STATIC
 from hetertrain_cloud.text.description import State
 from hetertrain_cloud.text.description import Tone as Tone
 
@@ -41,7 +42,7 @@ _PROSE = re.compile(r"(?=\S{24})\S*\w\.[^\W\d_]|\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\
 """Text that the browser writes by itself: a long dotted name, which may break, or a time."""
 
 
-class Prose(Element, component="static/prose.js"):
+class Prose(Element, component=STATIC / "prose.js"):
     """Text with times or long dotted names, such as those of signals."""
 
     def __init__(self, text: str, *, ago: bool = False) -> None:
@@ -50,7 +51,7 @@ class Prose(Element, component="static/prose.js"):
         self.props.update(text=text, ago=ago)
 
 
-class Copy(Element, component="static/copy.js"):
+class Copy(Element, component=STATIC / "copy.js"):
     """Text to be used elsewhere, with a button that copies it."""
 
     def __init__(self, label: str, text: str) -> None:
@@ -58,7 +59,7 @@ class Copy(Element, component="static/copy.js"):
         self.props.update(label=label, text=text)
 
 
-class Menu(Element, component="static/menu.js"):
+class Menu(Element, component=STATIC / "menu.js"):
     """A button with three dots that opens a list of rare or dangerous actions."""
 
     def __init__(self, label: str) -> None:

@@ -12,6 +12,7 @@ from pydantic import BaseModel
 from hetertrain_cloud.client.request import Request
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ApiClient, ProblemAnswer
+from hetertrain_cloud.console.gate import STATIC
 from hetertrain_cloud.console.widgets.elements import Handler, button, tag
 
 ABOUT_OWN_PASSWORD = {"password_wrong": "own_password", "guesses_used_up": "own_password"}
@@ -35,7 +36,7 @@ class DialogHost(Protocol):
         """Show a notification."""
 
 
-class FormField(Element, component="static/field.js"):
+class FormField(Element, component=STATIC / "field.js"):
     """A form's field; ``value`` is what it holds now."""
 
     def __init__(
@@ -97,7 +98,7 @@ class FormField(Element, component="static/field.js"):
         self.props["focused"] = self.props.get("focused", 0) + 1
 
 
-class Dialog(Element, component="static/modal.js"):
+class Dialog(Element, component=STATIC / "modal.js"):
     """A dialog, to be filled; it is deleted when it is closed."""
 
     def __init__(

@@ -18,6 +18,7 @@ from nicegui.events import GenericEventArguments
 from hetertrain_cloud.client.parsing import time_as_sent
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ProblemAnswer, Reader
+from hetertrain_cloud.console.gate import STATIC
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.console.widgets.elements import (
     Handler,
@@ -92,7 +93,7 @@ class ListFilter:
     """Writes the chosen value for people."""
 
 
-class ListTable[T](Element, component="static/table.js"):
+class ListTable[T](Element, component=STATIC / "table.js"):
     """A table of items, which may be sorted, chosen and acted on."""
 
     def __init__(

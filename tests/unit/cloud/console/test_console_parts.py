@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Iterator
 from typing import Any
 
@@ -174,3 +175,13 @@ def test_a_button_is_known_by_what_it_says() -> None:
 
     region = Region(lambda texts: [button(text, lambda: None) for text in texts])
     assert keys("Approve", "Revoke")[1:] == keys("Revoke")
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [each for each in Element.__subclasses__() if each.__module__.startswith("hetertrain")],
+    ids=lambda kind: kind.__name__,
+)
+def test_each_element_finds_the_script_that_it_names(kind):
+    """NiceGUI ignores a path without a file, and the browser then shows nothing."""
+    assert (kind.component is not None) == ("component=" in inspect.getsource(kind))
