@@ -22,6 +22,7 @@ pytest_plugins = [
 ]
 QUICK = "not slow and not soak"
 """The selection of script/test."""
+BENCHMARKS = Path(__file__).with_name("benchmarks")
 
 # No test asserts how long something takes.
 settings.register_profile("any speed", deadline=None)
@@ -97,6 +98,13 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         source = collection_path.read_text(encoding="utf-8")
         return bool(SLOW_FILE.search(source)) or None
     return None
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Leave the benchmarks' tests, and all ``variations`` but the first, to script/soak."""
+    is_further = item.get_closest_marker("variations") and any(item.callspec.indices.values())
+    if is_further or item.path.is_relative_to(BENCHMARKS):
+        item.add_marker(pytest.mark.soak)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

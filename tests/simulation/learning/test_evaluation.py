@@ -216,7 +216,8 @@ def test_a_job_recovers_from_parameters_that_broke_every_trainer(make, gateways)
 
     for car in fleet.vehicles:
         car.driver._trainer = SimpleNamespace(
-            order=fail_on_bad_parameters(car, car.trainer.order), interrupt=car.trainer.interrupt
+            command=fail_on_bad_parameters(car, car.trainer.command),
+            interrupt=car.trainer.interrupt,
         )
     for parameters in ('{"rate": "bad"}', "{}"):
         fleet.cloud.crash()

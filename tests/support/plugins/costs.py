@@ -75,13 +75,14 @@ class Meter:
         self._last = self._read()
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(self):
+    def pytest_runtest_makereport(self, item):
         report = yield
         if report.when == "teardown":
             before, self._last = self._last, self._read()
             # An orphan takes its CPU time out of the sum, which can therefore fall.
             readings = zip(COLUMNS, before, self._last, strict=True)
             report.cost = {name: round(max(new - old, 0), 3) for name, old, new in readings}
+            report.run = next(filter(item.get_closest_marker, ("soak", "slow")), "quick")
         return report
 
 
@@ -99,7 +100,7 @@ class Summary:
         if cost := getattr(report, "cost", None):
             self._files[report.fspath].update(cost)
             if self._output:
-                line = {"file": report.fspath, "test": report.head_line} | cost
+                line = {"file": report.fspath, "test": report.head_line, "run": report.run} | cost
                 with self._output.open("a") as file:
                     file.write(json.dumps(line) + "\n")
 
