@@ -101,10 +101,11 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Leave the benchmarks' tests, and all ``variations`` but the first, to script/soak."""
-    is_further = item.get_closest_marker("variations") and any(item.callspec.indices.values())
-    if is_further or item.path.is_relative_to(BENCHMARKS):
-        item.add_marker(pytest.mark.soak)
+    """Put off the benchmarks' tests to script/soak, and further ``variations`` by one run."""
+    if item.path.is_relative_to(BENCHMARKS):
+        item.add_marker("soak")
+    elif item.get_closest_marker("variations") and any(item.callspec.indices.values()):
+        item.add_marker("soak" if item.get_closest_marker("slow") else "slow")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -166,6 +166,7 @@ def test_a_wrong_address_is_a_typed_error_without_the_password(start, port):
     assert "secret" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_a_password_may_be_given_beside_the_address():
     with closing(Database("postgresql://cloud@localhost/fleet", "secret")) as database:
         assert database.url.password == "secret"

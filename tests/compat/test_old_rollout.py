@@ -1,5 +1,7 @@
 """Agents of 0.9.0 follow today's orders, and a rollout that an earlier release stored finishes."""
 
+import pytest
+
 from hetertrain._inference.released import find_release
 from hetertrain_cloud.control.releases import verdicts
 from hetertrain_cloud.control.releases.rollout.assigned_releases import with_publishers
@@ -118,6 +120,7 @@ def unpaired(bench):
     return [each["comparison"] and each["comparison"]["is_unpaired"] for each in vehicles]
 
 
+@pytest.mark.slow
 def test_a_rollout_of_0_9_0_finishes_with_its_agents_and_upgraded_ones(tmp_path):
     old = extract("d8b51e9a")
     old.python("-c", OLD_FLEET, old.tree, tmp_path, "2", "3")
@@ -130,6 +133,7 @@ def test_a_rollout_of_0_9_0_finishes_with_its_agents_and_upgraded_ones(tmp_path)
         assert unpaired(bench) == [True] * 4 + [False] * 2
 
 
+@pytest.mark.slow
 def test_the_sentences_that_0_6_0_stored_get_their_codes(tmp_path):
     old = extract("c47eadba")
     old.python("-c", OLD_FLEET, old.tree, tmp_path)
@@ -143,6 +147,7 @@ def test_the_sentences_that_0_6_0_stored_get_their_codes(tmp_path):
         assert standing(bench) == ("complete", 5, 1, 0)
 
 
+@pytest.mark.slow
 def test_a_narrow_miss_of_0_6_0_that_0_9_0_stored_stays_excused(tmp_path):
     old, last = extract("c47eadba"), extract("d8b51e9a")
     old.python("-c", OLD_FLEET, old.tree, tmp_path, "2", "3")
@@ -153,6 +158,7 @@ def test_a_narrow_miss_of_0_6_0_that_0_9_0_stored_stays_excused(tmp_path):
         assert standing(bench) == ("complete", 4, 2, 1)
 
 
+@pytest.mark.slow
 def test_an_agent_of_0_9_0_loses_a_model_only_by_a_take_back(tmp_path):
     with control_plane(tmp_path) as bench:
         cloud = Cloud(bench, 1)

@@ -73,6 +73,7 @@ def root(request, tmp_path):
     return unpacked(request.param, tmp_path)
 
 
+@pytest.mark.variations
 def test_a_job_goes_on_from_its_newest_version_in_the_same_run(root):
     machine, history = aggregator(root), JobHistory(root / JOB)
 
@@ -176,6 +177,7 @@ def test_a_gateway_keeps_its_updates_its_residual_and_its_traffic(root):
     assert MonthTraffic(folder, LOG).num_bytes == num_bytes > 0
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("commit", RELEASES[2:])
 @pytest.mark.parametrize("folder", ["edge-1", f"car-1/{JOB}", f"car-2/{JOB}"])
 def test_a_node_keeps_the_version_that_it_was_given(commit, folder, tmp_path):
@@ -338,7 +340,10 @@ def test_old_model_files_keep_their_meaning(oldest):
 
 @pytest.mark.slow
 @pytest.mark.broker
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize(
+    "commit",
+    [RELEASES[0], *(pytest.param(c, marks=pytest.mark.soak) for c in RELEASES[1:-1]), RELEASES[-1]],
+)
 def test_an_upgraded_fleet_delivers_what_was_queued_and_trains_on(commit, tmp_path):
     fleet = OldFleet(tmp_path)
     try:

@@ -44,6 +44,7 @@ ACCEPTED: list[str] = [
 """The intended breaks. Each has an upgrade step in the changelog."""
 
 
+@pytest.mark.slow
 def test_the_documented_surface_of_the_last_release_is_still_there() -> None:
     snapshot = json.loads(SNAPSHOT.read_text())
 
@@ -57,6 +58,7 @@ def test_the_documented_surface_of_the_last_release_is_still_there() -> None:
         assert [*breaks(snapshot[f"hetertrain.{name}"], new)] == []
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", hetertrain.__all__)
 def test_a_task_requires_a_newer_vehicle_if_the_last_release_lacks_its_import(name, tmp_path):
     (file := tmp_path / "task.py").write_text(f"from hetertrain import {name}\nclass Own: pass")

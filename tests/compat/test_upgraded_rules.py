@@ -71,6 +71,7 @@ def cut(driver):
     return machine.checkpoint.version
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("commit", [*RELEASES, "new"])
 def test_a_job_takes_todays_rules_and_asks_for_nothing_new(commit, tmp_path):
     if commit != "new":

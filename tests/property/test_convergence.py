@@ -83,7 +83,7 @@ def error_of(seed, step_seconds, parameters, *, count=3, spread=1.0, **changes):
     return np.max([outcome.final, outcome.newest])
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "seed", [*range(4), *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 12))]
 )

@@ -27,6 +27,7 @@ def test_the_job_picks_its_best_version_from_spaced_results(monkeypatch):
     assert (result.job_best_version, result.job_best_at) == (best.version, best.seconds)
 
 
+@pytest.mark.slow
 def test_results_repeat_through_crashes():
     first, second = (run(cloud={"crash_seconds": 6, "restart_seconds": (1, 1)}) for _ in range(2))
     assert first.crashes

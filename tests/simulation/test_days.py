@@ -42,6 +42,7 @@ def directory():
 
 
 @pytest.mark.slow
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "plan",
     [
@@ -158,7 +159,7 @@ def test_the_benchmark_refuses_a_wrong_table_before_it_runs(tmp_path):
         benchmark.run(Bench(directory=tmp_path, table=tmp_path / "t.csv"))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_benchmark_reports_its_figures_and_keeps_each_run(tmp_path, monkeypatch):
     rows = (f"{i % 4},{i},ICE,{i % 7}{',1' * len(INPUTS)}\n" for i in range(40))
     table = tmp_path / "t.csv"

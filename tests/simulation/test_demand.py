@@ -24,6 +24,7 @@ from tests.support.simulation.connections import measure
 
 
 @pytest.mark.slow
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("fleet", "start", "end", "round_trip_seconds"),
     [

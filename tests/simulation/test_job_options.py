@@ -79,6 +79,7 @@ def test_every_job_option_is_either_simulated_or_refused():
     assert sorted([*SIMULATED, *REFUSED_OPTIONS]) == sorted(JobOptions.model_fields)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", SIMULATED)
 def test_an_option_reaches_the_simulated_driver(name, tmp_path):
     value, needed, part_of = SIMULATED[name]
@@ -119,6 +120,7 @@ def test_an_option_means_the_same_at_the_top_and_in_the_job_table():
     assert parse_scenario(FLEET | {"job": options}) == parse_scenario(FLEET | options | {"job": {}})
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "more",
     [

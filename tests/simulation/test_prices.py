@@ -35,6 +35,7 @@ class Prices(Task):
 
 
 @pytest.mark.slow
+@pytest.mark.variations
 @pytest.mark.parametrize("forward", [None, "exact", "encoded", "bundle"])
 @pytest.mark.usefixtures("settles_soon")
 def test_prices_are_learnt_and_nothing_is_refused(forward):

@@ -105,6 +105,7 @@ def test_a_seed_tells_the_same_story_again():
 
 
 @pytest.mark.slow
+@pytest.mark.variations
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: f"{bug[1]}: {bug[4]}")
 def test_a_planted_bug_breaks_its_invariant(monkeypatch, bug):
     *change, invariant, first = bug

@@ -98,6 +98,7 @@ def test_an_accepted_update_survives_the_versions_that_a_power_cut_skips(monkeyp
     assert simulate(random_scenario(674, tuple(drops.split())), 674).versions > 32
 
 
+@pytest.mark.slow
 def test_a_vehicle_may_roam_before_its_first_start():
     cars = {"count": 3, "joins_within_seconds": 4.0, "roam_seconds": 0.5}
     scenario = {"name": "late", "seconds": 6.0, "vehicles": [cars], "gateways": {"count": 2}}
@@ -133,6 +134,7 @@ def test_minimising_a_scenario_sends_no_hostile_values(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.variations
 @pytest.mark.parametrize("policy", sorted(SYNC_PRESETS))
 def test_every_policy_makes_versions_and_keeps_every_promise(policy: str) -> None:
     result = simulate(parse_scenario(FLEET | {"policy": policy}), 4)

@@ -130,7 +130,7 @@ def test_a_car_without_a_link_takes_one_turn_which_keeps_its_base_version(make, 
     assert (made[0], made[2]) == (car.name, base)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_cars_that_never_meet_learn_together():
     schedule = {"minutes_a_day": 10, "trips_a_day": 16, "never_together": True}
     learning = {"task": "hetertrain_lab.driving:DrivingTask", "averages": True}

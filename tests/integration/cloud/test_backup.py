@@ -194,6 +194,7 @@ def test_a_job_that_prunes_all_it_had_at_each_step_of_a_backup_comes_back_whole(
 
 
 @pytest.mark.slow
+@pytest.mark.variations
 @on_both
 def test_backups_beside_running_writers_are_consistent(site, source):
     stopping = threading.Event()
@@ -300,6 +301,7 @@ def add_release(bench, number):
     return release.name
 
 
+@pytest.mark.slow
 @on_both
 def test_the_old_state_decides_who_has_access_and_what_is_rolled_back(site, source):
     with opened(source) as bench:
@@ -400,6 +402,7 @@ def test_without_the_old_state_the_operator_names_what_was_revoked(site, source)
         assert not database.find(User, "a-viewer").is_active
 
 
+@pytest.mark.slow
 def test_only_a_readable_continuation_of_the_backup_counts_as_the_old_state(site, source):
     earlier, other, damaged, target = put_back(site(), backup_of(source)), site(), site(), site()
     with opened(source) as bench, opened(other) as stranger:
@@ -514,6 +517,7 @@ def test_an_authority_kept_elsewhere_needs_its_passphrase_and_replaces_no_other(
 
 
 @pytest.mark.slow
+@pytest.mark.variations
 @on_both
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_restore_killed_at_any_step_blocks_the_cloud_and_is_finished_by_the_next(site, source):
@@ -607,6 +611,7 @@ def test_jobs_may_be_on_another_file_system(site, source):
 
 
 @pytest.mark.slow
+@pytest.mark.variations
 @on_both
 @pytest.mark.parametrize("commit", RELEASES)
 def test_state_of_an_earlier_release_comes_back_as_it_was_and_then_upgrades(site, commit):

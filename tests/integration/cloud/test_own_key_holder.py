@@ -23,8 +23,9 @@ from hetertrain_core.storage.ledger import MemoryLedger
 from tests.support.cloud.control import Clock, control_plane
 from tests.support.cloud.stored_query import store_result
 from tests.support.paths import ROOT
+from tests.support.processes.commands import HETERTRAIN
 from tests.support.processes.over_the_air import write_data
-from tests.support.processes.production import HETERTRAIN, Production
+from tests.support.processes.production import Production
 from tests.support.tasks.exported.exports import EXPORTS
 from tests.support.waiting import WAIT_SECONDS, wait_until
 

@@ -82,6 +82,7 @@ def test_new_hardware_takes_one_token_and_one_start_and_the_old_stays_out(old, t
     assert new.start() == ""
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("problem", ["claim_used_up", "node_exists", "cell_host_refused"])
 def test_each_error_on_the_way_names_the_token_that_ends_it(old, tmp_path, problem):
     token = {

@@ -80,6 +80,7 @@ def has_delivered(fleet: WithDepot) -> bool:
     return gateway["is_online"] and not gateway["backlog_updates"]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "removal",
     [("job", "exclude", JOB), pytest.param(("node", "revoke"), marks=pytest.mark.soak)],

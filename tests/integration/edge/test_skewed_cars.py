@@ -77,6 +77,7 @@ def fewest_turns(fleet: WithDepot, after: int) -> int:
     return min(turns[car] for car in MAIN_CLASSES)
 
 
+@pytest.mark.soak
 def test_turns_of_skewed_cars_reach_an_accurate_release_through_a_depot_and_a_killed_cloud(
     fleet: WithDepot,
 ) -> None:

@@ -24,6 +24,7 @@ def log_grams(source, target):
         writer.writerows(row | {"load_kg": 1000 * float(row["load_kg"])} for row in rows)
 
 
+@pytest.mark.soak
 def test_a_car_that_logs_grams_keeps_no_trained_model_from_release_and_can_be_excluded(tmp_path):
     new, cloud, login, create, claim, enrol, *_ = COMMANDS
     history = JobHistory(tmp_path / "state" / "jobs" / "fuel")

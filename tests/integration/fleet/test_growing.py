@@ -91,6 +91,7 @@ def refusal(fleet, *arguments):
     return done.stderr
 
 
+@pytest.mark.soak
 def test_a_grown_job_begins_with_the_best_version_and_trains_on_a_vehicle(fleet):
     old = weight(fleet, "first", fleet.json("job", "status", "first")["best"])
 

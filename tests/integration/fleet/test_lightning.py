@@ -60,6 +60,7 @@ class WearTask(LightningTask):
 """
 
 
+@pytest.mark.soak
 @pytest.mark.filterwarnings("ignore")
 def test_a_release_has_the_metrics_that_lightning_gives_for_its_weights(tmp_path):
     (file := tmp_path / "wear.py").write_text(TASK)

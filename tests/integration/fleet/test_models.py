@@ -18,6 +18,7 @@ pytestmark = pytest.mark.slow
 NODES = {"vehicle-01", "vehicle-02"}
 
 
+@pytest.mark.soak
 @pytest.mark.broker
 def test_a_fleet_trains_a_model_of_every_odd_kind_and_its_file_loads(tmp_path: Path) -> None:
     with EmbeddedBroker(tmp_path / "broker") as broker:

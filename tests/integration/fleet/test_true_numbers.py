@@ -76,6 +76,7 @@ def fleet(tmp_path_factory, warm):
     assert set(codes.values()) <= {0}, {name: made.logs(name)[-2000:] for name in codes}
 
 
+@pytest.mark.slow
 def test_version_0_is_the_warm_start(fleet):
     error = fleet.history("energy").measured(0)["mae"]
     assert error == pytest.approx(HELD_OUT[:, -1].mean(), rel=1e-5)

@@ -32,6 +32,7 @@ def logged_in(demo: ConsoleDemo) -> Iterator[Client]:
         yield Client(http)
 
 
+@pytest.mark.soak
 def test_the_demo_has_equal_fleets_a_depot_and_three_real_releases(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -57,6 +58,7 @@ def test_the_demo_has_equal_fleets_a_depot_and_three_real_releases(
         assert list(api.send(routes.show_fleet()).labels) == ["region"]
 
 
+@pytest.mark.soak
 def test_without_mosquitto_the_demo_runs_and_says_that_it_has_no_depot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -164,6 +164,7 @@ def is_running(pid: int) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.variations
 @pytest.mark.parametrize("example", ["numpy_loop", "torch_loop"])
 def test_two_loops_learn_together_and_end_with_ctrl_c(example: str, tmp_path: Path) -> None:
     script = str(ROOT / "examples" / f"{example}.py")
@@ -261,6 +262,7 @@ def test_wrong_arrays_are_refused_by_name_and_nothing_of_them_is_sent(job: Job) 
             np.testing.assert_array_equal(following.arrays["w"], arrays["w"])
 
 
+@pytest.mark.slow
 def test_a_killed_agent_ends_the_loop_with_its_exit_code(job: Job) -> None:
     def loop() -> None:
         with job.join("killed") as session:
@@ -274,6 +276,7 @@ def test_a_killed_agent_ends_the_loop_with_its_exit_code(job: Job) -> None:
     assert caught.value.agent_exit_code == -signal.SIGKILL
 
 
+@pytest.mark.slow
 def test_an_agent_that_cannot_start_says_why(job: Job) -> None:
     with pytest.raises(AgentError, match="tier") as caught, job.join("no", tier="t9") as session:
         next(session)

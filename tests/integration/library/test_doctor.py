@@ -218,6 +218,7 @@ FAULTS: list[tuple[str, str, Callable[[Scene], Changes]]] = [
 ]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("layer", "text", "broken"), FAULTS, ids=[f"{f[0]}, {f[1]}" for f in FAULTS]
 )
@@ -358,6 +359,7 @@ def test_the_command_disturbs_no_running_agent_and_says_that_it_is_there(
     assert fleet.processes["car-2"].poll() is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fleet", ["mosquitto"], indirect=True)
 def test_dynamic_security_lets_a_revoked_node_connect_and_refuses_subscriptions(
     fleet: Production, tmp_path: Path, servers: ExitStack

@@ -29,6 +29,7 @@ def python(*arguments):
     return done.stdout
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("system", "checks"),
     [

@@ -51,6 +51,7 @@ def test_a_recorder_of_another_user_writes_data_that_the_trainer_reads_and_sees_
         assert not can(recorder, "cat hetertrain-vehicle/node.key")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(bool(isolation_problem()), reason=isolation_problem())
 def test_an_ordinary_user_gets_a_namespace_and_keeps_their_id() -> None:
     # After a change of user, only a dumpable process may write its own files in /proc.

@@ -77,11 +77,13 @@ def code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_a_trial_holds_the_threads_of_blas(code: Path) -> None:
     with pytest.raises(TaskError, match="all are held"):
         try_task(code, code.with_name("scratch"), "counting:", {})
 
 
+@pytest.mark.slow
 def test_an_export_holds_the_threads_of_blas(code: Path) -> None:
     with pytest.raises(TaskError, match="all are held"):
         export_task(code, code.with_name("scratch"), "counting:", {}, code / "weights")

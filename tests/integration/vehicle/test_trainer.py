@@ -118,7 +118,7 @@ def test_a_step_that_hangs_is_ended_told_of_and_training_goes_on(
         wait_until(lambda: does(monitor, "training"), "the next trainer's steps")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.broker
 def test_a_vehicle_without_the_memory_to_train_a_whole_model_trains_a_part(
     tmp_path: Path, broker: Mosquitto, monitor: Monitor
@@ -138,6 +138,7 @@ def test_a_vehicle_without_the_memory_to_train_a_whole_model_trains_a_part(
             wait_until(lambda: (JobHistory(tmp_path / "job").newest() or 0) > 0, "a version")
 
 
+@pytest.mark.slow
 def test_a_memory_limit_that_is_too_small_for_pytorch_is_named(tmp_path: Path) -> None:
     settings = VehicleSettings(
         node="car-1", job="job", task=TASK, state_directory=tmp_path, trainer_memory_mib=64

@@ -38,6 +38,7 @@ def test_a_seed_gives_the_same_depots_again():
     assert run(1) == run(1)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: f"{bug[0].__name__}.{bug[1]}")
 def test_a_planted_bug_of_a_relay_breaks_its_invariant(monkeypatch, bug):
     relay, method, result, invariant, first = bug

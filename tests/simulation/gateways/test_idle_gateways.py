@@ -92,6 +92,7 @@ def test_the_cloud_hears_of_a_car_at_once_and_of_a_dead_link_within_minutes(make
     assert fleet.gateways[1].name not in fleet.cloud.driver.cell.downlink.nodes
 
 
+@pytest.mark.slow
 def test_a_gateway_skips_versions_and_its_next_turn_begins_on_the_newest(make):
     fleet = make()
     gateway, before = fleet.gateways[0], newest(fleet)
@@ -103,6 +104,7 @@ def test_a_gateway_skips_versions_and_its_next_turn_begins_on_the_newest(make):
     assert not gateway.driver.uplink.state.follows
 
 
+@pytest.mark.slow
 def test_a_turn_begins_on_the_held_version_if_the_aggregator_does_not_answer(make):
     fleet = make(cloud={"restart_seconds": (1e9, 1e9)})
     fleet.cloud.crash()
@@ -125,6 +127,7 @@ def test_a_car_that_moves_in_delivers_work_on_a_version_that_the_gateway_has_ski
     assert base_of(fleet, base + 1) == base
 
 
+@pytest.mark.slow
 def test_a_resting_car_does_not_make_its_gateway_follow(make):
     fleet = make()
     car, gateway = fleet.vehicles[0], fleet.gateways[0]
@@ -155,6 +158,7 @@ def test_under_an_older_cloud_a_gateway_follows_while_it_has_vehicles(make, monk
     assert [each.driver.uplink.state.follows for each in fleet.gateways[:2]] == [True, False]
 
 
+@pytest.mark.slow
 def test_after_an_outage_a_gateway_has_its_own_work_and_what_others_bring_within_the_hour(make):
     fleet = make()
     gateway, before = fleet.gateways[0], newest(fleet)
@@ -182,6 +186,7 @@ def test_a_gateway_is_an_hour_behind_at_most_and_a_day_without_vehicles(make):
     assert held(gateway) == newest(fleet)
 
 
+@pytest.mark.slow
 def test_cars_that_come_and_go_in_a_small_fleet_bring_other_gateways_few_invitations(make):
     fleet = make()
     turns, uplink = fleet.cloud.driver.turns, fleet.gateways[0].driver.uplink

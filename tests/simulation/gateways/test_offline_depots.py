@@ -100,6 +100,7 @@ def test_a_chain_is_cut_before_a_car_that_was_left_out_during_the_outage(depot, 
     np.testing.assert_allclose(served(fleet).checkpoint.vector, cloud.vector, atol=0.02)
 
 
+@pytest.mark.slow
 def test_a_batch_that_is_refused_again_after_a_restart_counts_its_lost_updates_once(depot):
     fleet = depot()
     drive_all(fleet)
@@ -119,6 +120,7 @@ def test_a_batch_that_is_refused_again_after_a_restart_counts_its_lost_updates_o
     assert fleet.cloud.driver.store.noted(DISCARDED_NOTE) == "2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forward", ["exact", "bundle"])
 def test_what_an_offline_gateway_has_quarantined_is_noted_once_in_the_cloud(depot, forward):
     fleet = depot({"forward": forward})
@@ -183,6 +185,7 @@ def test_a_second_turn_begins_on_the_newest_local_version(depot, monkeypatch):
     assert began_on == [6]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
@@ -209,6 +212,7 @@ def test_a_gateway_without_the_memory_makes_no_local_versions(depot, logged):
     assert "MiB of memory" in [each for each in logged if "reason" in each][-1]["reason"]
 
 
+@pytest.mark.slow
 def test_buses_take_turns_in_rounds_while_their_depot_is_offline_and_resume_after():
     buses = {"count": 4, "step_seconds": (5, 10)}
     plain = {"name": "depot", "vehicles": [buses], "gateways": {"count": 1}}
@@ -229,7 +233,7 @@ def test_buses_take_turns_in_rounds_while_their_depot_is_offline_and_resume_afte
         assert min(steps_in(400)) > 20
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_cars_behind_rarely_connected_gateways_learn_nearly_as_well_as_direct_ones():
     fleet = Cars("charging", 12, 2, 2)
     ways = "direct", "hourly", "hourly_unchained"

@@ -99,6 +99,7 @@ def test_buses_that_never_meet_the_uplink_keep_their_identity_for_100_days(years
     assert (buses["revoked"].certificate, num_issued(years, "revoked")) == (last, 0)
 
 
+@pytest.mark.slow
 def test_an_outage_of_twelve_days_at_the_worst_moment_locks_no_bus_out(years, depot):
     bus = Bus(years, "bus")
     first = bus.certificate
@@ -169,6 +170,7 @@ def test_the_depot_gets_no_certificate_for_its_own_key_under_a_buss_name(years, 
         assert answer == RenewalAnswer(node="bus", refusal=code)
 
 
+@pytest.mark.slow
 def test_a_bus_installs_only_a_later_certificate_of_its_ca_for_its_name_role_and_key(years, depot):
     bus = Bus(years, "bus")
     ours, held, at = years.plane.authority, bus.certificate, years.clock.at

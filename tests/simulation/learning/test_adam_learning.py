@@ -59,7 +59,7 @@ def trained(labels, seconds=30, recipe=RECIPE, **more):
     return fleet.cloud.driver
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_model_moves_to_the_fleets_mean_and_not_to_its_median_car():
     shared, own = (
         trained({"load": "1.5"}, recipe=each).machine.checkpoint.vector[-1]
@@ -83,7 +83,7 @@ def test_the_only_car_in_the_frost_teaches_the_fleet_and_is_not_suspended():
     assert not cloud.evaluation.on_nodes.watch.suspended
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_loaded_model_learns_the_frost_under_its_ceiling_in_three_times_the_time(monkeypatch):
     def model(_task, _node):
         made = nn.Linear(2, 1)

@@ -20,6 +20,7 @@ EXAMPLE = ROOT / "examples" / "commands"
 WHOLE_MODEL_BYTES = 4 * 22_700_000
 
 
+@pytest.mark.soak
 def test_adapters_of_a_language_model_learn_over_half_a_megabit(tmp_path: Path) -> None:
     deal_table(EXAMPLE / "commands.csv", "driver", 2, tmp_path)
     rate = float(TIERS["t1"].rate_bits_per_second)

@@ -285,6 +285,7 @@ def test_no_summary_leaves_while_the_description_is_withheld(
     assert not is_withheld or not any(each.moments for each in contents)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("policy", ["fedavg", "fedbuff", "fedasync"])
 def test_no_shares_travel_in_the_turns_of_a_baseline_policy(make, orders, contents, sent, policy):
     make(5, policy=policy)

@@ -42,7 +42,7 @@ def checksum(weights):
     return float(weights.view(np.uint32).sum() % 1_000_003)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("gateways", [{"count": 0}, {"count": 1, "forward": "encoded"}])
 def test_weights_travel_at_once_and_no_vehicle_downloads_a_model(gateways):
     plain = {

@@ -113,6 +113,7 @@ class Watched(SimulatedFleet):
         super().version_made(new_version)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("gateways", [0, 2])
 def test_a_node_learns_which_version_holds_its_update(
     gateways: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -158,6 +159,7 @@ def test_vehicles_keep_their_pace_on_a_gateways_local_versions(tmp_path: Path) -
     assert min(use.updates for use in fleet.run().vehicles.values()) > 15
 
 
+@pytest.mark.slow
 def test_no_version_waits_for_a_far_node() -> None:
     plain = far(3, trip=0.04, seconds=15).model_dump(exclude_unset=True)
     distant = plain["vehicles"][0] | {"count": 1, "latency_seconds": 4.0}

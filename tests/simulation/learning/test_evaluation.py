@@ -70,7 +70,7 @@ def assert_true_figure(fleet, version, cars=(0, 1, 2)):
     assert fleet.history.measured(version) == {"mse": pytest.approx(truth, rel=1e-9)}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("gateways", [0, 2])
 @pytest.mark.parametrize("policy", ["sap", "fedavg", "fedbuff", "fedasync", "ssgd"])
 def test_a_figure_is_of_the_kept_file_on_all_nodes_under_every_policy(make, policy, gateways):

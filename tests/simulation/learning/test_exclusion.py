@@ -108,7 +108,7 @@ def test_a_sound_car_that_is_learned_late_is_not_left_out_of_the_stop_rule(make)
 
 @pytest.mark.parametrize("pacing", ["auto", pytest.param("fixed", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("gateways", [0, 1])
-@pytest.mark.slow
+@pytest.mark.soak
 def test_an_excluded_car_rests_and_counts_nowhere_until_it_is_included(make, gateways, pacing):
     fleet = make(grams={3}, gateways={"count": gateways}, pacing=pacing)
     *sound, faulty = fleet.vehicles

@@ -35,6 +35,7 @@ CASES = [
 ]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_a_faulty_fifth_costs_the_best_version_little(case):
     outcome, ratio = judge(case)
@@ -44,6 +45,7 @@ def test_a_faulty_fifth_costs_the_best_version_little(case):
     assert not outcome.num_mistaken
 
 
+@pytest.mark.soak
 def test_a_job_suspends_faulty_cars_and_undoes_their_harm_without_an_operator():
     outcome = run(Case("stuck", "later", model="adamw", days=6))
 
@@ -52,6 +54,7 @@ def test_a_job_suspends_faulty_cars_and_undoes_their_harm_without_an_operator():
     assert outcome.error < 0.25  # The noise is 0.15.
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("route", ["direct", "offline"])
 def test_a_faulty_first_car_does_not_undo_a_pretrained_model(route):
     outcome = run(Case("scaled", PRETRAINED, route=route, days=3))
@@ -59,6 +62,7 @@ def test_a_faulty_first_car_does_not_undo_a_pretrained_model(route):
     assert outcome.worst_factor <= PRETRAINED_FACTOR_MAX
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("fault", [HEALTHY, "scaled", "target_unit"])
 def test_turns_with_adam_do_not_undo_a_pretrained_model(fault):
     outcome = run(Case(fault, PRETRAINED, model="adamw", days=2))
@@ -66,10 +70,12 @@ def test_turns_with_adam_do_not_undo_a_pretrained_model(fault):
     assert outcome.worst_factor <= (1.2 if fault == HEALTHY else PRETRAINED_FACTOR_MAX)
 
 
+@pytest.mark.soak
 def test_the_only_bus_keeps_training():
     assert not run(Case(BUS, seed=2, days=6)).num_mistaken
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("route", ["direct", "offline"])
 def test_false_class_shares_of_a_few_cars_do_little_harm(route):
     outcome, ratio = judge(Case(FALSE_SHARES, model=CLASSIFIER, route=route, days=4, steps=0))
@@ -78,6 +84,7 @@ def test_false_class_shares_of_a_few_cars_do_little_harm(route):
     assert outcome.error < 0.3  # The untrained model has about 0.9.
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("route", "are_expected"), [("mixed", True), ("offline", False)], ids=["mixed", "unexpected"]
 )

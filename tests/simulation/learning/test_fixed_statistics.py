@@ -107,6 +107,7 @@ def run_until(fleet, condition, seconds_max=60):
         run(fleet, 0.5)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("task", ["Loads", "Constant", "Tiny", "Sgd"])
 def test_unlike_cars_learn_what_distinguishes_them(make, task):
     fleet, off = make(task, 30), make(task, 30, job={"fix_batch_norm": "off"})
@@ -117,6 +118,7 @@ def test_unlike_cars_learn_what_distinguishes_them(make, task):
     assert not alerts(fleet)
 
 
+@pytest.mark.soak
 def test_equal_cars_keep_batch_statistics_until_unlike_ones_join(make):
     fleet = make(cars=8, unlike_from=4, seconds=25)
     assert not held(fleet)
@@ -126,6 +128,7 @@ def test_equal_cars_keep_batch_statistics_until_unlike_ones_join(make):
     assert held(fleet)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("form", ["exact", "encoded", "bundle"])
 def test_reports_and_the_decision_pass_a_gateway(make, form):
     assert held(make(gateways={"count": 1, "forward": form}))
@@ -167,6 +170,7 @@ def test_turning_both_rules_off_takes_effect_in_a_running_job(make):
         assert car.driver.uplink.moments.summary == b""
 
 
+@pytest.mark.soak
 def test_a_job_from_an_earlier_release_stays_as_it_is_until_it_is_told_otherwise(make):
     (fleet := make(seconds=4)).cloud.crash()
     with closing(sqlite3.connect(next(fleet.cloud.directory.glob("*.db")))) as store, store:
@@ -206,6 +210,7 @@ def soak(*values):
     return pytest.param(*values, marks=pytest.mark.soak)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("task", "faulty", "cars", "fault", "mode"),
     [
@@ -225,6 +230,7 @@ def test_a_faulty_minority_does_not_set_the_statistics(make, task, faulty, cars,
     assert not alerts(fleet)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("is_expected", [True, False])
 def test_faulty_cars_that_train_first_wait_for_the_fleet_or_cause_an_alert(make, is_expected):
     fleet = with_faults(make, "Sensors", 10, 3, (0, 1000), mode="on", started=4)
@@ -254,6 +260,7 @@ def follow(alert, fleet, faulty):
             file = step
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("task", "excluded"), [("Inherited", 1), soak("Inherited", 0), soak("InheritedMixed", 1)]
 )

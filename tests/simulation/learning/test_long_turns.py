@@ -276,7 +276,7 @@ def test_the_first_trip_of_a_car_with_an_installed_model_is_one_long_turn():
     assert (result.updates, result.steps) == (3, 3 * LONG)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_turns_become_short_when_long_ones_no_longer_lower_the_loss(monkeypatch):
     monkeypatch.setattr(algorithm, "window_updates", lambda *_: 9)
     schedule = {"minutes_a_day": 8, "trips_a_day": 8, "never_together": True}

@@ -160,6 +160,7 @@ def test_one_vehicle_ends_about_where_a_plain_loop_does(script, restarts):
         assert vehicle.rates == pytest.approx(plain.rates)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("script", SCORERS)
 def test_each_reported_metric_is_that_of_the_exported_model(script, tmp_path):
     reference = reference_of(script)

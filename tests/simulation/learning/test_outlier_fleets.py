@@ -135,7 +135,7 @@ def test_a_job_that_ignores_outliers_asks_for_no_agreement_and_names_nobody(dire
     assert not fleet.vehicles[0].driver.uplink.evaluation.description.asks_agreement
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("days", [5.0, pytest.param(faults_run.DAYS[10], marks=pytest.mark.soak)])
 def test_cars_in_turns_with_a_stuck_sensor_are_suspended_and_the_job_learns(monkeypatch, days):
     monkeypatch.setitem(faults_run.DAYS, 10, days)

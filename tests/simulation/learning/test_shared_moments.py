@@ -91,6 +91,7 @@ def published(fleet):
     return fleet.cloud.driver.machine.model().moments
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("form", ["exact", "encoded", "bundle"])
 def test_summaries_go_up_and_moments_come_down_through_a_gateway(make, orders, contents, form):
     fleet = make(gateways=CELL | {"forward": form})
@@ -184,6 +185,7 @@ def test_a_change_of_the_job_leaves_no_stale_scale(make, orders, monkeypatch, ch
     assert all(own[-1].moments for own in orders.values())
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "job",
     [

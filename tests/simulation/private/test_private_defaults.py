@@ -32,6 +32,7 @@ def sizes(world):
 
 
 @pytest.mark.slow
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("present", "more"), [(9, {}), (4, {"gateways": {"count": 1}, "cloud": {"crash_seconds": 4e4}})]
 )
@@ -112,6 +113,7 @@ def test_only_agents_that_can_bound_their_steps_are_asked_for_many_by_default(
     assert {call.steps for call in world.link.messages(Call)} == {called}
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("versions", "wanted"), [(8, range(1, 6)), (44, (10, 20, 30, 40))])
 def test_earlier_versions_are_kept_for_a_later_evaluation(tmp_path, versions, wanted):
     world = World(tmp_path, vehicles=2, reports=60, versions=versions).start()

@@ -32,6 +32,7 @@ def time_left(world):
 
 @pytest.mark.parametrize("who", ["cloud", "gateway", "vehicle"])
 @pytest.mark.slow
+@pytest.mark.variations
 def test_vehicles_that_are_always_online_report_until_the_end_of_the_job(
     tmp_path, monkeypatch, who
 ):

@@ -203,7 +203,7 @@ def trial(tmp_path, num_vehicles=25, **changes):
     return conduct(replace(settings, **changes)).details
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_try_shows_what_noise_costs_a_small_fleet(tmp_path):
     results = trial(tmp_path, steps=4, privacy={"epsilon": "0.1", "reports": "15"})
     assert results["direction"] == "min"
@@ -227,7 +227,7 @@ def test_the_printed_options_keep_a_noise_that_is_not_the_jobs_default():
     assert job.privacy.for_new_job() == options
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_try_takes_masks_alone_and_prints_the_best_options_beside_a_plain_job():
     given = {"vehicles": 25, "privacy": {"reports": 6}, "skip_export": True}
     results = try_task(Line, secure_aggregation=True, **given).details
@@ -247,7 +247,7 @@ def test_try_takes_masks_alone_and_prints_the_best_options_beside_a_plain_job():
     assert json.loads(json.dumps(results, allow_nan=False))["epsilon"] is None
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_days_and_megabytes_of_try_are_those_of_the_simulator(monkeypatch):
     case, found = private_costs.Case("charging", 30, None), []
     for limit in (30, 0):

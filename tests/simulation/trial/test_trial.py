@@ -143,6 +143,7 @@ def learning(table: Path) -> dict:
     return {"task": f"{__name__}:Personal", "data_directory": folder, "measures_on_nodes": True}
 
 
+@pytest.mark.slow
 def test_each_vehicle_has_its_own_task_object_and_weighs_by_examples(run, capsys) -> None:
     found = run(steps=60)
     assert 19.99 < found["fleet"] < 30

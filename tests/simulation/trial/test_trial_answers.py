@@ -121,6 +121,7 @@ def run(tmp_path, monkeypatch, capsys):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "cause", "remedy"),
     [
@@ -142,6 +143,7 @@ def test_the_planted_cause_ranks_first_and_has_a_remedy(run, flags, cause, remed
     assert sum(shares) + found["unexplained"] == pytest.approx(1)
 
 
+@pytest.mark.slow
 def test_a_comparison_of_fixed_statistics_says_when_they_were_fixed_and_why(run):
     flags = "--steps 200 --step-seconds 0.1 --equal-hardware --set batch_norm=true"
     found = run(f"{flags} --compare fix_batch_norm=off,auto --json")
@@ -149,6 +151,7 @@ def test_a_comparison_of_fixed_statistics_says_when_they_were_fixed_and_why(run)
     assert said in found["advice"][0]
 
 
+@pytest.mark.slow
 def test_a_short_run_is_told_so_and_shows_each_vehicle_beside_itself_alone(run):
     found = run(f"{LONG} --set rate=0.005 --json")
     assert (found["is_still_improving"], found["is_behind"]) == (True, True)
@@ -162,6 +165,7 @@ def test_a_short_run_is_told_so_and_shows_each_vehicle_beside_itself_alone(run):
     assert all(part in text for part in ("--steps 800", "% worse than", "of 3 vehicles"))
 
 
+@pytest.mark.slow
 def test_a_fleet_that_is_not_behind_gets_no_controls(run):
     found = run("--steps 200 --step-seconds 0.1 --set rate=0.2 --equal-hardware --explain --json")
     assert (found["explanation"], found["is_still_improving"]) == (None, False)
@@ -207,6 +211,7 @@ def test_the_lag_behind_a_lossless_fleet_is_counted_in_updates():
     assert explanation._stale_updates(run, Scale(ERROR, [(0, 9), (5, 3), (10, 1)])) == 20
 
 
+@pytest.mark.slow
 def test_the_seed_deals_the_hardware_unless_it_is_equal(run, runs):
     for flags in ("--seed 1", "--seed 2", "--equal-hardware"):
         run(f"--steps 2 --step-seconds 0.1 {flags}")
@@ -216,6 +221,7 @@ def test_the_seed_deals_the_hardware_unless_it_is_equal(run, runs):
     assert set(equal) == {(0.1, "t2")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "compared",
     ["strategy=auto,fedadam", "job.policy=sap,fedavg", "strategy_options.proximal_mu=0,5"],
@@ -226,6 +232,7 @@ def test_job_options_are_compared(run, compared):
     assert len({row["fleet"] for row in found["rows"]}) == 2
 
 
+@pytest.mark.slow
 def test_a_parameter_of_the_task_takes_precedence_over_a_job_option(run):
     assert "check that the task uses policy" in run(f"{SHORT} --compare policy=a,b")
 
@@ -266,7 +273,7 @@ def test_three_folders_forecast_500_vehicles_that_train_continuously(run):
     assert "megabytes_per_month" in ahead["notes"][1]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_forecast_of_a_fleet_in_turns_matches_its_simulation(run, runs):
     trips = "--minutes-a-day 4 --never-together --step-seconds 0.2 --set rate=0.01"
     said = run(f"{trips} --steps 200 --json", forecasts=True, by=as_after_a_long_run)["forecast"]
@@ -277,6 +284,7 @@ def test_the_forecast_of_a_fleet_in_turns_matches_its_simulation(run, runs):
     assert 0.5 <= said["days_to_95_percent"]["likely"] / days <= 2
 
 
+@pytest.mark.slow
 def test_a_task_that_fails_as_its_data_grows_loses_only_its_days(run):
     flags = f"{SHORT} --never-together --set needs_rows=24 --json"
     found = run(flags, forecasts=True, by=as_after_a_long_run)["forecast"]
@@ -285,11 +293,13 @@ def test_a_task_that_fails_as_its_data_grows_loses_only_its_days(run):
     assert found["first_month_megabytes"]["likely"] > 0
 
 
+@pytest.mark.slow
 def test_a_loop_that_ends_on_its_first_day_promises_no_more_than_it_has_seen(run):
     flags = "--steps 30 --step-seconds 0.3 --set rate=0.3 --vehicles 200 --json"
     assert run(flags, forecasts=True)["forecast"]["level"] > 0.01  # The least possible error.
 
 
+@pytest.mark.slow
 def test_an_option_that_turns_lack_gets_no_days_from_them(run):
     found = run(f"{SHORT} --never-together --option compression=off --json", forecasts=True)
     assert found["forecast"]["days_to_95_percent"] is None
@@ -308,6 +318,7 @@ def test_ctrl_c_ends_the_work_after_the_baselines(run, monkeypatch):
     assert signal.getsignal(signal.SIGINT) is before
 
 
+@pytest.mark.slow
 def test_a_run_of_few_versions_ranks_neither_values_nor_baselines(run):
     flags = "--steps 10 --step-seconds 0.1 --compare rate=0.001,0.05"
     found, text = run(f"{flags} --json"), run(flags)
@@ -318,10 +329,12 @@ def test_a_run_of_few_versions_ranks_neither_values_nor_baselines(run):
     assert not any(claim in text for claim in ("* best", "behind", "better on"))
 
 
+@pytest.mark.slow
 def test_a_curve_that_still_falls_steeply_is_too_short_however_many_versions_it_has(run):
     assert "still improving steeply" in run(f"{LONG} --set rate=0.0002")
 
 
+@pytest.mark.slow
 def test_the_terminal_has_no_methods_and_one_next_command_that_runs(run, tmp_path):
     text = run("--steps 3 --step-seconds 0.1 --seed 0 --set 'policy=a b'", forecasts=True)
     assert not any(method in text for method in ("projected", "A simulated step"))
@@ -332,6 +345,7 @@ def test_the_terminal_has_no_methods_and_one_next_command_that_runs(run, tmp_pat
     assert f"--set 'policy=a b' --seed 0 --output {tmp_path / 'out'}" in found["next"]
 
 
+@pytest.mark.slow
 def test_interrupted_baselines_leave_the_model_and_no_comparison(run, monkeypatch, tmp_path):
     monkeypatch.setattr(References, "measure", lambda *_: {})
     text = run(LONG)
@@ -340,12 +354,14 @@ def test_interrupted_baselines_leave_the_model_and_no_comparison(run, monkeypatc
     assert (tmp_path / "out" / "best-model.safetensors").is_file()
 
 
+@pytest.mark.slow
 def test_days_are_unknown_for_a_fleet_that_would_need_a_month_to_record_the_sample(run):
     found = run(f"{LONG} --minutes-a-day 720 --json", forecasts=True)["forecast"]
     assert (found["days"], found["days_to_95_percent"], found["level"]) == (None, None, None)
     assert "records in 30 days" in found["notes"][-1]
 
 
+@pytest.mark.slow
 def test_the_fleet_that_was_asked_for_leads_and_is_promised_only_what_it_reached(run, runs):
     found = run(f"{SHORT} --set rate=0.01 --vehicles 300 --json", forecasts=True)
     values = [value for _, value in found["curves"]["error"]]
@@ -356,6 +372,7 @@ def test_the_fleet_that_was_asked_for_leads_and_is_promised_only_what_it_reached
     assert references_of(runs[0], 1).pooled_steps == pytest.approx(runs[0].result.steps, abs=2)
 
 
+@pytest.mark.slow
 def test_a_forecast_says_where_an_error_below_the_shown_result_was_measured(run):
     trips = f"{SHORT} --set rate=0.01 --minutes-a-day 4 --never-together"
     text = " ".join(run(trips, forecasts=True, by=as_after_a_long_run).split())
@@ -363,12 +380,14 @@ def test_a_forecast_says_where_an_error_below_the_shown_result_was_measured(run)
     assert "This error was measured in a second simulation" in text
 
 
+@pytest.mark.slow
 def test_values_are_ranked_on_the_fleet_that_was_asked_for(run):
     found = run(f"{SHORT} --vehicles 300 --compare rate=0.0001,0.05 --json")
     assert found["comparison"]["best"] == "0.05"
     assert found["comparison"]["rows"][1]["fleet"] == found["fleet"] != found["sample"]
 
 
+@pytest.mark.slow
 def test_each_size_has_its_error_days_and_megabytes_and_says_if_it_repeats_data(run):
     found = run("--steps 80 --step-seconds 0.1 --compare vehicles=300,12 --json")
     large, small = found["comparison"]["rows"]
@@ -377,6 +396,7 @@ def test_each_size_has_its_error_days_and_megabytes_and_says_if_it_repeats_data(
     assert all(r["repeats_data"] and r["first_month_megabytes"]["likely"] for r in (large, small))
 
 
+@pytest.mark.slow
 def test_sizes_that_train_continuously_are_simulated_in_full_or_else_unknown(run, runs):
     found = run(f"{SHORT} --minutes-a-day 720 --compare vehicles=2,5,300 --json")
     rows = [(r["fleet"] is None, r["repeats_data"]) for r in found["comparison"]["rows"]]
@@ -385,11 +405,13 @@ def test_sizes_that_train_continuously_are_simulated_in_full_or_else_unknown(run
     assert found["basis"]["fleet"].startswith("3 nodes")
 
 
+@pytest.mark.slow
 def test_turns_that_end_before_the_data_has_arrived_are_too_short(run):
     text = run("--steps 10 --step-seconds 0.1 --never-together --vehicles 4")
     assert "% of the sample's data had arrived" in text
 
 
+@pytest.mark.slow
 def test_an_option_that_turns_lack_leaves_a_large_fleet_unknown(run):
     text = run(f"{SHORT} --vehicles 300 --option compression=off")
     assert text.startswith("300 vehicles: unknown. The sample of 3 vehicles")

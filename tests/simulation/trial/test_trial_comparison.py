@@ -89,6 +89,7 @@ def run(tmp_path, monkeypatch, capsys):
     return run
 
 
+@pytest.mark.slow
 def test_the_printed_flags_repeat_a_run_at_the_measured_step_time(run, monkeypatch) -> None:
     clock = (9.0 * tick for tick in range(99))
     monkeypatch.setattr(trial_probe, "time_step", lambda step: time_step(step, clock.__next__))
@@ -117,6 +118,7 @@ def test_a_short_run_merges_the_work_of_all_vehicles_and_trains_no_longer(
     assert result.steps <= 2 * (2 + 1)
 
 
+@pytest.mark.slow
 def test_clamped_updates_are_counted_and_explained(run) -> None:
     found = run(f"{SHORT} --set price=24000 --json")
     assert 0 < found["clamped"] == found["update_problems"]["clamped"]["count"] <= found["updates"]
@@ -125,7 +127,7 @@ def test_clamped_updates_are_counted_and_explained(run) -> None:
     assert found["update_problems"]["clamped"]["remedy"] in text
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "length", [SHORT, "--days 4 --minutes-a-day 1 --never-together --step-seconds 0.2"]
 )

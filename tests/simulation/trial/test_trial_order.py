@@ -82,6 +82,7 @@ def command(tmp_path, *flags):
     cli.run_try(parser.parse_args([*words.split(), *flags]))
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("later", ["check_release", "forecast", "write_report"])
 @pytest.mark.parametrize(("flags", "stream"), [((), "out"), (("--json",), "err")])
 def test_the_comparison_is_printed_before_any_later_work(
@@ -94,6 +95,7 @@ def test_the_comparison_is_printed_before_any_later_work(
     assert (tmp_path / "best-model.safetensors").is_file()
 
 
+@pytest.mark.slow
 def test_a_result_shows_what_the_command_has_printed_in_parts(capsys):
     given = {"compare": {"server_rate": [0.5, 1]}, "explain": True}
     result = try_task(Overshoot, show=True, **SHORT, **given)
@@ -173,6 +175,7 @@ def test_each_side_counts_with_its_last_model_above_the_one_that_the_held_out_da
         assert [*map(float, row)] == pytest.approx([values[side] for side in best], abs=1e-3)
 
 
+@pytest.mark.slow
 def test_the_stated_gap_is_not_one_that_the_held_out_data_chose():
     result = try_task(Overshoot, skip_forecast=True, **SHORT | {"steps": 100, "step_seconds": 0.4})
     gap, setback = result.details["advice"]

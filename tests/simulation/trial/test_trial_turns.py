@@ -127,12 +127,14 @@ def soak(*values):
     return pytest.param(*values, marks=pytest.mark.soak)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("unit", "seed"), [(100, 1), soak(100, 2), soak(10, 3), soak(-30, 4)])
 def test_32_and_33_vehicles_both_withstand_a_car_with_labels_in_a_wrong_unit(unit, seed):
     full, turns = around_the_limit({"unit": unit}, seed)
     assert max(errors(full)[-1], errors(turns)[-1]) < 0.3 * errors(full)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, soak(2), soak(3)])
 def test_32_and_33_vehicles_agree_with_batch_norm_and_adamw(seed):
     full, turns = around_the_limit(NORMALISED, seed)
@@ -140,12 +142,14 @@ def test_32_and_33_vehicles_agree_with_batch_norm_and_adamw(seed):
     assert errors(turns)[-1] == pytest.approx(errors(full)[-1], abs=0.05 * errors(full)[0])
 
 
+@pytest.mark.slow
 def test_the_plain_job_of_a_private_trial_withstands_a_wrong_unit():
     sample = sample_of({"unit": 100}, steps=2)
     plain = run_plain_job(sample.probe, 40, 2, sample.headline, sample.evaluated_nodes)
     assert plain.summary.metrics["error"] < 0.1 * errors(sample)[0]
 
 
+@pytest.mark.slow
 def test_a_car_whose_training_explodes_is_refused_and_named_and_the_others_learn():
     run = in_turns({"leap": 1e4})
     (warning,) = run.updates.warnings
@@ -154,12 +158,14 @@ def test_a_car_whose_training_explodes_is_refused_and_named_and_the_others_learn
     assert errors(run)[-1] < 0.1 * errors(run)[0]
 
 
+@pytest.mark.slow
 def test_a_fleet_whose_updates_are_all_refused_ends_with_its_first_model():
     run = in_turns({"leap": 1e4, "leap_all": True})
     assert run.updates.refused == {"too_large": run.updates.num_sent}
     assert (run.result.versions, run.best.version, bool(run.too_short)) == (0, 0, True)
 
 
+@pytest.mark.slow
 def test_sound_training_on_large_targets_is_clamped_and_not_refused():
     run = in_turns({"offset": 1e5})
     assert (run.updates.num_clamped > 0, run.updates.refused) == (True, {})
@@ -167,12 +173,14 @@ def test_sound_training_on_large_targets_is_clamped_and_not_refused():
     assert errors(run)[-1] < 0.1 * errors(run)[0]
 
 
+@pytest.mark.slow
 def test_the_plain_job_of_a_private_trial_reports_its_refusals():
     headline, probe = sample_of({}, steps=2).headline, probe_of({"leap": 1e4}, steps=2)
     plain = run_plain_job(probe, 40, 1, headline, {node.id for node in probe.nodes})
     assert "were refused (too_large)" in plain.warnings[0]
 
 
+@pytest.mark.slow
 def test_weights_that_are_not_finite_end_the_turns_with_the_name_of_the_car():
     with pytest.raises(TrainError, match=f"{FAULTY}: .*lower the learning rate"):
         in_turns({"leap": 3e38, "leaps_at": 1})
@@ -183,6 +191,7 @@ def default_model():
     return in_turns(NORMALISED).model.vector
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -198,7 +207,7 @@ def test_each_option_of_the_aggregator_takes_effect_in_turns(default_model, opti
     assert not np.allclose(in_turns(NORMALISED, options).model.vector, default_model)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_comparison_of_the_class_offset_simulates_turns_whose_loss_sets_their_length():
     task, values = "tests.support.tasks.faulty.skewed_cars:SkewedCars", ("auto", "off")
     settings = TrialSettings(

@@ -116,6 +116,7 @@ def test_the_model_has_the_reported_error_also_in_a_job_that_starts_from_its_fil
     assert result.curves["training_loss"]
 
 
+@pytest.mark.slow
 def test_the_curves_follow_the_loss_and_the_schedule_and_a_notebook_gets_their_plots():
     result = run(equal_hardware=True, compare={"slope": np.array([1, 0.5])})
     losses, rates = ([v for _, v in result.curves[n]] for n in ("training_loss", "learning_rate"))
@@ -139,6 +140,7 @@ def state():
     }
 
 
+@pytest.mark.slow
 def test_a_local_class_is_rehearsed_and_leaves_nothing_changed(monkeypatch, tmp_path, capsys):
     class Noisy(Double):
         def model(self):
@@ -162,6 +164,7 @@ def test_a_local_class_is_rehearsed_and_leaves_nothing_changed(monkeypatch, tmp_
     assert (list(tmp_path.iterdir()), capsys.readouterr().out) == ([], "")
 
 
+@pytest.mark.slow
 def test_each_call_reads_the_files_of_its_own_task_even_in_a_thread(tmp_path):
     for folder, width in (("first", 2), ("second", 3), ("second", 10)):
         (tmp_path / folder).mkdir(exist_ok=True)
@@ -173,6 +176,7 @@ def test_each_call_reads_the_files_of_its_own_task_even_in_a_thread(tmp_path):
     assert "tried_file" not in sys.modules
 
 
+@pytest.mark.slow
 def test_a_frame_may_have_its_vehicles_in_the_index_and_be_read_as_parquet():
     name = "rows.parquet"
     indexed = run(data=ROWS.set_index("car"), file_name=name, parameters={"file": name})

@@ -35,6 +35,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["json", "text"])
 def test_a_child_logs_its_events_its_libraries_and_its_crash_as_the_supervisor_does(tmp_path, form):
     (file := tmp_path / "program.py").write_text(PROGRAM)

@@ -167,6 +167,7 @@ def test_the_table_of_presets_is_the_codes() -> None:
     assert found == PRESETS
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("preset", "fleet"),
     [

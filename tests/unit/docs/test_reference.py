@@ -32,6 +32,7 @@ from tests.support.cloud.control import control_plane
 from tests.support.paths import ROOT
 
 
+@pytest.mark.slow
 def test_the_reference_is_up_to_date() -> None:
     folder = ROOT / "docs/reference"
     texts = {p.relative_to(folder).as_posix(): p.read_text("utf-8") for p in folder.rglob("*.md")}

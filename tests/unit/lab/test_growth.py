@@ -41,6 +41,7 @@ def warnings_of(tmp_path):
     return grown
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("split", "more"), [*((each, "") for each in MOVING), (BY_TORCH, AUGMENTED)]
 )
@@ -50,12 +51,14 @@ def test_a_random_split_is_named_with_the_count_and_the_remedy(split, more, warn
     assert 'is_held_out(row["trip"])' in warning
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("levels", [0, 12])
 @pytest.mark.parametrize("split", STAYING)
 def test_a_split_by_trip_or_by_time_gets_no_warning(split, levels, warnings_of):
     assert warnings_of(split, levels=levels) == []
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("split", [*STAYING, SAMPLED])
 def test_augmented_rows_of_such_a_split_get_no_warning(split, warnings_of):
     assert warnings_of(split, AUGMENTED) == []

@@ -257,6 +257,7 @@ HARMLESS = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", ENCODERS)
 def test_an_encoder_with_other_classes_on_each_vehicle_is_an_error(name):
     (finding,) = findings_of(task_with(ENCODERS[name]))
@@ -270,6 +271,7 @@ def test_the_codes_of_pytorch_are_an_error_too():
     assert [each.code for each in findings_of(task) if each.is_error] == ["encoder_differs"]
 
 
+@pytest.mark.slow
 def test_codes_that_only_tell_a_batchs_groups_apart_are_not_named():
     def loss(_task, model, batch):
         return ((model(batch[1]) - model(batch[1]).T) * (batch[0] == batch[0].T)).abs().mean()
@@ -278,6 +280,7 @@ def test_codes_that_only_tell_a_batchs_groups_apart_are_not_named():
         assert findings_of(task_with(codes, loss=loss)) == ()
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", SCALERS)
 def test_a_scaler_with_other_statistics_on_each_vehicle_is_named(name):
     (finding,) = findings_of(task_with(SCALERS[name]))
@@ -287,6 +290,7 @@ def test_a_scaler_with_other_statistics_on_each_vehicle_is_named(name):
     assert all(each in warning for each in (" becomes ", "--scaling", "statistics.md"))
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", HARMLESS)
 def test_a_fit_that_agrees_or_does_not_feed_the_model_is_not_named(name):
     assert warnings_of(task_with(HARMLESS[name])) == ()
@@ -321,6 +325,7 @@ def test_a_fit_behind_a_cache_cannot_be_tested_and_is_a_warning(fit):
     assert not finding.is_error
 
 
+@pytest.mark.slow
 def test_a_scaler_that_a_data_module_fits_and_its_hook_applies_is_named():
     class Cells(pl.LightningDataModule):
         def __init__(self, node):
@@ -366,6 +371,7 @@ def test_the_libraries_are_left_as_they_were():
     assert "__getattribute__" not in vars(TransformerMixin)
 
 
+@pytest.mark.slow
 def test_a_trial_fails_with_its_result_unless_the_error_is_accepted(monkeypatch, tmp_path):
     monkeypatch.setattr(run, "forecast", no_forecast)
     options = {"vehicles": 2, "steps": 8, "step_seconds": 0.1, "skip_export": True}
@@ -403,7 +409,7 @@ assert "__getattribute__" not in vars(sys.modules["sklearn.base"].TransformerMix
 """
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_task_may_import_the_library_when_it_loads_its_data():
     done = subprocess.run([sys.executable, "-c", LATE], capture_output=True, text=True, check=False)
     assert (done.returncode, "fits StandardScaler" in done.stdout) == (0, True), done.stderr

@@ -128,6 +128,7 @@ def references(task):
     )
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("task", "form"),
     [*((Ranges, form) for form in list(FORMS)[:5]), (Noisy, "loader"), (Dropped, "tuples")],
@@ -160,6 +161,7 @@ def test_batches_whose_meaning_would_change_stay_whole(task, form, reason, has_b
     assert (found.batches is not None) is has_batches
 
 
+@pytest.mark.slow
 def test_batch_norm_does_not_harm_the_pooled_model():
     mixed, whole = (references(Ranges).pooled(mixes=each)[POOLED] for each in (True, False))
     assert max(each.metrics["error"] for each in mixed.best) < 0.15

@@ -79,7 +79,7 @@ def test_a_private_trial_recommends_no_pooled_metric_because_it_pools_nothing(mo
     assert text.endswith("a private job pools no metric")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_few_steps_shorten_the_plain_job_and_the_next_command_has_bounds(tmp_path):
     given = {"vehicles": 25, "steps": 1, "privacy": {"reports": 2}, "skip_export": True}
     task = f"{Line.__module__}:Line"

@@ -83,6 +83,7 @@ def test_a_report_of_a_run_that_was_interrupted_at_once_is_still_written(tmp_pat
     assert render(overview(empty).terminal())
 
 
+@pytest.mark.slow
 def test_a_machine_that_was_too_slow_is_named_beside_the_results(tmp_path: Path) -> None:
     slowed = replace(RECORD, slowed_by="This machine <was> slow.")
     assert "This machine &lt;was&gt; slow." in write_report(slowed, tmp_path).read_text()

@@ -133,6 +133,7 @@ class Car:
         self.driver.close(1.0)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("share_log", [False, True])
 @pytest.mark.parametrize(
     ("fault", "redacted"),

@@ -121,6 +121,7 @@ def test_a_standby_serves_backups_and_takes_writes_once_it_is_promoted(servers, 
             transaction.execute(update(SharedInstallation).values(term=1))
 
 
+@pytest.mark.slow
 def test_a_replica_is_not_ready_and_answers_503_while_its_database_is_read_only(postgres, tmp_path):
     with replica(tmp_path, postgres.database("frozen")) as bench:
         client = bench.client()
@@ -186,6 +187,7 @@ def test_a_rotated_password_is_read_without_a_restart(postgres, tmp_path):
             user(database)
 
 
+@pytest.mark.slow
 def test_migration_election_and_leases_work_through_a_transaction_pooler(postgres, tmp_path):
     postgres.database("pooled")
     with ExitStack() as stack:

@@ -31,6 +31,7 @@ def content(root: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in root.rglob("*") if path.is_file()}
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("commit", "kind"),
     [*((commit, "sqlite") for commit in RELEASES), *((c, "postgresql") for c in RELEASES[1:])],

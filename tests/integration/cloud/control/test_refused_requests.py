@@ -53,6 +53,7 @@ def test_a_wrong_body_is_told_what_was_expected_of_which_field(
     assert answer.json()["detail"].startswith(detail)
 
 
+@pytest.mark.slow
 def test_every_pattern_of_the_api_is_explained_in_words(bench: Bench) -> None:
     description = bench.client().get("/openapi.json").json()
     assert patterns(description) <= WORDS.keys()

@@ -338,6 +338,7 @@ def local_step(self, model, optimizer, batches, step):
 }
 
 
+@pytest.mark.variations
 @slow
 @pytest.mark.forks_tasks
 @pytest.mark.parametrize("stage", FAULTS)
@@ -441,6 +442,7 @@ def test_try_goes_on_with_data_outside_the_sandbox_and_still_checks_the_export(p
     assert (export.code, export.severity) == ("export_failed", "error")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "reason"),
     [
@@ -470,6 +472,7 @@ serve(work)
     assert reason.replace("HERE", str(file)) in outcome.failure
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "line",
     [

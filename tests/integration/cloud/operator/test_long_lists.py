@@ -48,6 +48,7 @@ def test_a_list_says_that_its_limit_has_cut_it(operator, flags):
     assert not operator.run("node list", "--limit", "3", *flags).err
 
 
+@pytest.mark.slow
 def test_alerts_beyond_the_limit_are_counted(bench, operator, monkeypatch):
     for _ in range(51):
         bench.claim(operator.api, hours=48)

@@ -42,6 +42,7 @@ def commands_with_a_name(folder):
             yield command.name, further.get(command.name, ["3"] * (len(wanted) - 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*QUOTED, *UNSENDABLE])
 def test_each_command_sends_a_name_as_it_was_typed_or_not_at_all(operator, tmp_path, name):
     for command, further in commands_with_a_name(tmp_path):
@@ -66,6 +67,7 @@ def test_an_encoded_slash_does_not_lead_to_another_route(bench):
     assert bench.client().get("/api/v1/jobs/m").json()["wanted"] == "stopped"
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", ["m#2", ".", "..", "x/../m"])
 def test_the_console_shows_no_other_job_than_the_one_in_its_address(bench, name):
     assert "This page cannot be shown" in visit(bench, job.SCREEN, name=name)
@@ -73,6 +75,7 @@ def test_the_console_shows_no_other_job_than_the_one_in_its_address(bench, name)
     assert f"Without measurements: {name}." in text
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", ["", "..", "x/../north", "north#2"])
 def test_a_filter_is_not_saved_under_another_name(bench, name):
     async def save(page):

@@ -10,6 +10,7 @@ from tests.support.cloud.clients import api_client
 from tests.support.cloud.control import TASK, control_plane
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("created", "changed", "expected"),
     [

@@ -35,6 +35,7 @@ AUDIENCES = [
 ]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("flags", "labels", "num"), [(a, c, d) for a, _, c, d in AUDIENCES])
 def test_the_command_reaches_others_only_if_they_are_named(run, flags, labels, num):
     ran = run(f"release create fleet --json {flags}")
@@ -43,6 +44,7 @@ def test_the_command_reaches_others_only_if_they_are_named(run, flags, labels, n
     assert "eligible_labels" not in ran.err
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("body", "labels", "num"), [each[1:] for each in AUDIENCES])
 def test_the_api_and_its_preview_have_the_same_audience(client, body, labels, num):
     preview = client.post("/api/v1/release-previews", json={"job": "fleet"} | body).json()
@@ -57,6 +59,7 @@ def test_eligible_only_refuses_a_wider_audience(client, run, wider):
     assert client.get(PATH).json()["items"] == []
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("flags", "labels", "missing"),
     [

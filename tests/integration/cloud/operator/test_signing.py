@@ -62,6 +62,7 @@ def test_a_manifest_that_repeats_a_field_is_not_signed(bench, client, run, alter
     assert "repeats a field" in run("release sign fleet-1").err
 
 
+@pytest.mark.slow
 def test_a_job_inherits_no_name_that_was_signed_for_another_job_or_fleet(bench, client, run, alter):
     create(client, model="brakes")
     export_next(bench.plane)
@@ -75,6 +76,7 @@ def test_a_job_inherits_no_name_that_was_signed_for_another_job_or_fleet(bench, 
     assert "the cloud calls the model brakes" in run("release create fleet").err
 
 
+@pytest.mark.slow
 def test_a_revoked_publishers_signature_vouches_for_nothing(run, alter, keys, tmp_path):
     run("release create fleet --as fuel")
     alter("fuel-1", state="complete")
@@ -88,6 +90,7 @@ def test_a_revoked_publishers_signature_vouches_for_nothing(run, alter, keys, tm
     assert "--as" in run("release create fleet --version 7").err
 
 
+@pytest.mark.slow
 def test_a_wrong_clock_blocks_no_later_release(bench, run, alter, monkeypatch):
     now = bench.clock.now().timestamp()
     clock = argparse.Namespace(**vars(time) | {"time": lambda: now})
@@ -102,6 +105,7 @@ def test_a_wrong_clock_blocks_no_later_release(bench, run, alter, monkeypatch):
     assert run("release create fleet").code == 0, "it follows a serial that is signed already"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("client")
 def test_a_card_is_not_verified_without_the_fleet_key_or_the_codes_digest(run, keys, tmp_path):
     run("release create fleet")
@@ -120,6 +124,7 @@ def test_a_required_fact_can_be_neither_erased_nor_sealed_twice():
             facts.read(texts)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("unclear", [None, "false", [], 2])
 def test_nothing_is_signed_unless_the_cloud_says_whether_it_is_a_shadow(
     unclear, client, run, monkeypatch
@@ -176,6 +181,7 @@ def test_the_clouds_parameters_do_not_choose_the_hub_files_to_sign(run, tmp_path
     assert '{"width": 3, "head": "mine"}' in said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("answer", "is_signed"), [("\n", False), ("y\n", True)])
 def test_a_person_confirms_terms_that_the_cloud_chose(
     bench, client, run, monkeypatch, answer, is_signed

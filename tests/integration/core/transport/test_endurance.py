@@ -35,6 +35,7 @@ def memory_mib() -> float:
     return int(next(line for line in lines if line.startswith("VmRSS")).split()[1]) / 1024
 
 
+@pytest.mark.slow
 def test_slow_owners_and_a_broker_that_comes_and_goes_leave_nothing_behind(
     broker: Mosquitto, monkeypatch: pytest.MonkeyPatch
 ) -> None:

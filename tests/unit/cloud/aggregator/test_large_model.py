@@ -5,6 +5,7 @@ import weakref
 from dataclasses import replace
 
 import numpy as np
+import pytest
 
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.aggregator.journal import new_machine
@@ -77,6 +78,7 @@ def train(directory, disk):
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_only_the_model_and_its_momentum_stay_in_memory_and_no_result_changes(
     tmp_path, monkeypatch
 ):

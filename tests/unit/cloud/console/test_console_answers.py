@@ -258,6 +258,7 @@ def test_changes_of_tier_share_one_row():
     assert [(row.kind, row.count) for row in rows] == [("tier_changed", 4), ("online", 2)]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("order", ["pause", "stop"])
 def test_a_job_that_was_stopped_on_purpose_is_no_error(bench, order):
     async def look(page):

@@ -79,6 +79,7 @@ def test_the_overview_puts_the_production_error_beside_the_held_out_one(bench):
     assert status == ("far worse than held-out", "bad", "mae on 2 of 3 reporting vehicles")
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("reports", "text", "note", "tone"),
     [
@@ -96,6 +97,7 @@ def test_only_enough_finite_reports_look_good(bench, reports, text, note, tone):
     assert (production[0], production[2], status[1]) == (text, note, tone)
 
 
+@pytest.mark.slow
 def test_a_release_has_a_row_for_as_long_as_an_active_vehicle_runs_it(bench):
     def shares():
         return {name: (cells[0][0], cells[3][0]) for name, cells in models(cloud).items()}
@@ -141,6 +143,7 @@ def test_a_shadow_is_charted_by_vehicle_and_its_stored_comparison_names_none(ben
     assert "car-" not in str(bench.plane.database.find(Release, "slope-1").origin.shadow)
 
 
+@pytest.mark.slow
 def test_a_shadow_in_many_vehicles_is_charted_by_ratio(bench):
     shadowed(bench, [1.9] * 10 + [2.0, 2.3, nan])
     counts = {name: sum(filter(None, each)) for name, each in compared(bench)[2].items()}

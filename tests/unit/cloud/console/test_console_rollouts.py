@@ -92,6 +92,7 @@ def test_the_target_is_the_active_vehicles_that_have_the_labels_now(cloud):
     assert stages == ["Stage 1 of 1passed"]
 
 
+@pytest.mark.slow
 def test_undisclosed_and_unchecked_vehicles_are_never_green(cloud):
     cloud.release("", share=0.5)
     cloud.say(1, *first_stage(cloud), state="undisclosed")
@@ -139,6 +140,7 @@ def test_a_shadow_comes_before_the_stages(cloud, is_promoted):
     assert stages == (promoted if is_promoted else ["Shadowrolled back", "Stage 1 of 1not reached"])
 
 
+@pytest.mark.slow
 def test_the_button_to_roll_back_is_visible_to_those_who_may_and_asks_first(cloud):
     async def act(page):
         (button,) = (each for each in page.having("button") if text_of(each) == "Roll back")
@@ -168,6 +170,7 @@ def test_a_stage_that_ended_twice_is_listed_once(cloud):
     assert rollout(cloud, 2)[2] == ["Stage 1 of 1rolled back"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("recent", "figure"),
     [(Window(1, 0.13, 0.001, 0.2).to_bytes(), "error 0.1300"), (None, "no longer monitored")],
@@ -201,6 +204,7 @@ def test_the_list_of_nodes_has_the_release_that_each_vehicle_runs(cloud):
     assert {each["releases"] for each in page["items"]} == {None}
 
 
+@pytest.mark.slow
 def test_a_vehicle_without_a_heartbeat_shows_the_release_that_it_last_reported(cloud):
     cloud.release()
     cloud.say(1, 0)

@@ -281,6 +281,7 @@ REASONS: dict[str, tuple[NodeCase, str, str, str]] = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", REASONS)
 def test_the_first_check_that_does_not_hold_is_named_with_what_was_found(name: str) -> None:
     known, code, state, text = REASONS[name]

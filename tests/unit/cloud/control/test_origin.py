@@ -18,6 +18,7 @@ def text(document):
     return json.dumps(document, sort_keys=True)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("commit", RELEASES[1:])  # The oldest had no releases.
 def test_an_earlier_versions_origin_is_written_back_unchanged(commit, tmp_path):
     with closing(Database(f"sqlite:///{unpacked(commit, tmp_path)}/control.db")) as database:

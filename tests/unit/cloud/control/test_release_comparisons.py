@@ -78,6 +78,7 @@ def test_an_undecided_comparison_says_what_it_lacks(fleet):
     assert "it may be better or worse; there was too little driving to tell" in text(cloud)
 
 
+@pytest.mark.slow
 def test_harmed_vehicles_are_named_until_the_retirement(fleet, monkeypatch):
     monkeypatch.setattr("hetertrain_cloud.control.releases.shadows.HARMED_NAMED", 2)
     compare(cloud := fleet(15), [1.1, 1.3, 1.2] + [0.9] * 12, is_good=True)
@@ -143,6 +144,7 @@ def test_a_comparison_that_0_6_0_stored_still_shows(fleet):
     assert "-10.0% ± 1.1%" in visit(cloud.bench, ONE, name="slope-2")
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("rule", "warning"),
     [

@@ -73,6 +73,7 @@ def test_the_production_error_is_the_applications_error_and_has_no_limit(fleet):
     assert (field["metric"], field["state"], cloud.alerts()) == ("mae", "unwatched", {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("value", "num_stages"), [(0.1, 1), (0.6, 0)])
 def test_two_broken_cameras_leave_a_small_stage_to_others(fleet, value, num_stages):
     measure(cloud := fleet(30, share=0.05), broken := stage(cloud, 30), 0.9)
@@ -98,6 +99,7 @@ def test_vehicles_without_a_previous_release_do_not_pass_it_for_the_others(fleet
     assert (cloud.show(2)["state"], cloud.show(2)["unchecked"]) == ("rolling_out", 3)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("watch", "values", "verdict"),
     [
@@ -121,6 +123,7 @@ def test_a_shadow_is_judged_by_more_than_two_vehicles(fleet, watch, values, verd
     assert (cloud.show(2)["shadow"]["verdict"], cloud.show(2)["canary"]) == (verdict, None)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("rule", ["disagreement >= 0.2 for 1h", "disagreement <= current for 1h"])
 @pytest.mark.parametrize("is_own", [False, True])
 def test_a_rule_without_an_upper_limit_needs_the_applications_own_metric(fleet, rule, is_own):

@@ -93,7 +93,7 @@ def test_a_mean_at_its_bound_and_a_swamped_one_are_called_so():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("versions", [15, pytest.param(None, marks=pytest.mark.soak)])
 def test_the_interval_covers_the_fleets_true_metric_in_at_least_90_of_100_runs(
     record_property, versions

@@ -171,6 +171,7 @@ def counted(new, old):
     return {"is_good": True, "recent": NO_WINDOW + own.to_bytes()}
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("num", [1, 5])
 @pytest.mark.parametrize("claim", [((0, 0), (0, 0)), ((1, 9000), (1, 0)), ((1, 0), (1, 9000))])
 @pytest.mark.parametrize(("ratio", "state"), [(0.8, "complete"), (1.2, "taken_back")])

@@ -168,6 +168,7 @@ def test_a_round_of_3000_cars_asks_few_and_closes_within_hours(make):
     assert max(road.open_hours.values()) <= 6
 
 
+@pytest.mark.slow
 def test_watched_cars_count_for_their_group_but_not_for_the_fleet(make):
     road = make(300, evaluation_seconds=3 * DAY).drive(5.5)
     record = road.record
@@ -217,6 +218,7 @@ def test_a_plateau_costs_a_fraction_of_the_first_day_and_winter_is_noticed(make)
     assert comparisons.drifted_at
 
 
+@pytest.mark.slow
 def test_harm_by_a_suspended_car_is_rolled_back(make):
     road = make(300, evaluation_seconds=DAY).drive(2)
     road.broken, road.harmed_from = {"car-0"}, road.version
@@ -233,6 +235,7 @@ def test_options_get_the_answers_that_they_need(make, options, needed):
     assert record.summary.answered >= record.needed == needed
 
 
+@pytest.mark.slow
 def test_a_fleet_that_shrinks_is_asked_as_a_whole_again(make):
     road = make(300, gateway=GATEWAY).drive(2)
     del road.cars[12:]

@@ -193,6 +193,7 @@ def test_a_plateau_slows_a_job_down_and_new_data_ends_it():
     assert cell.say("a", need=Need.LEARNING) == Mode.CONTINUOUS
 
 
+@pytest.mark.slow
 def test_a_large_fleet_trains_a_full_cohort_at_a_time_and_fairly():
     cell, updates = Cell(), Counter()
     for index in range(5 * RECIPE.schedule.cohort_nodes):

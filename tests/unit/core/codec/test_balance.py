@@ -28,6 +28,7 @@ def lost(delta, decoded):
     return np.square(delta - decoded).sum() / np.square(delta).sum()
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("large", [50, 1823, 1e9])
 @pytest.mark.parametrize("place", [0, 500_001])
 @pytest.mark.parametrize("tolerance", [0, 0.4])

@@ -138,6 +138,7 @@ def test_gaps_of_every_length_survive(size: int) -> None:
     np.testing.assert_allclose(codec.encode(delta, 60).decoded.dense(), delta, rtol=1e-6)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("size", [1, 2, 255, 1000, 1001])
 @pytest.mark.parametrize("largest", [1, 7, 8, 127, 128, LEVEL_MAX])
 @pytest.mark.parametrize("share", [0.01, 1.0])
@@ -228,6 +229,7 @@ def test_every_truncation_and_every_extension_is_refused(payload: bytes) -> None
         codec.parse(payload + b"\0", size)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("payload", FORMS.values(), ids=FORMS)
 def test_every_changed_byte_is_refused_or_still_names_valid_places(payload: bytes) -> None:
     size = HEADER.unpack_from(payload)[3]
@@ -317,6 +319,7 @@ def test_terms_round_half_to_even_on_the_grid() -> None:
     assert sums.tolist() == [0, 2, 2, 0]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("offset", range(8))
 @pytest.mark.parametrize("budget_bytes", [None, 300_000, 9_000])
 def test_a_payload_that_is_taken_over_decodes_to_the_same(

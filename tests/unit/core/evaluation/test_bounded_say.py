@@ -83,6 +83,7 @@ def test_nobody_dominates_an_ordinary_spread_or_a_pair(values):
     assert (summary.figures["mae"].dominant, summary.undominated) == ("", summary.metrics)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "measure",
     [

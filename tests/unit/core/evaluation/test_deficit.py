@@ -67,6 +67,7 @@ def refused(name, cars, seeds, factor=lambda _: 1.0, broken=0, groups=0) -> floa
     return float(np.mean([is_refused(name, cars, seed, factor, broken, groups) for seed in seeds]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HEADLINES)
 @pytest.mark.parametrize(
     ("cars", "broken", "groups"), [(3, 0, 0), (3, 2, 0), (12, 2, 4), (60, 2, 20)]
@@ -76,6 +77,7 @@ def test_an_equally_good_model_passes(name, cars, broken, groups):
     assert refused(name, cars, seeds, broken=broken, groups=groups) <= 0.03
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", HEADLINES)
 def test_twice_the_error_is_clearly_worse_on_twelve_cars_with_two_broken_sensors(name):
     assert refused(name, 12, range(50), lambda _: 2.0, broken=2) >= 0.8

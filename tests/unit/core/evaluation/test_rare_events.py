@@ -46,6 +46,7 @@ def assert_wins(better, worse):
     assert gain_over(SCORE, worse, better).share < 0
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(("with_events", "size"), [(1, 3), (1, 10), (3, 10), (6, 10), (15, 64)])
 def test_false_alarms_and_misses_count_wherever_they_are(kind, with_events, size):
@@ -57,6 +58,7 @@ def test_false_alarms_and_misses_count_wherever_they_are(kind, with_events, size
         assert gain_over(SCORE, better, other).share == share
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("with_events", [1, 3])
 def test_a_faulty_car_that_prefers_the_worse_detector_does_not_decide(kind, with_events):

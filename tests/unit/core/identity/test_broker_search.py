@@ -43,7 +43,7 @@ class World:
         for module in (mqtt, broker_search):
             patch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now))
         for module in ("transport.backoff", "identity.broker_search"):
-            patch.setattr(f"hetertrain.{module}.random", random.Random(0))
+            patch.setattr(f"hetertrain_core.{module}.random", random.Random(0))
         transport = httpx2.MockTransport(self._answer)
         patch.setattr(httpx2, "Client", partial(httpx2.Client, transport=transport))
         patch.setattr(mqtt, "tls_context", lambda _: None)

@@ -130,6 +130,7 @@ def test_weights_that_change_quickly_at_first_are_no_difference():
     assert not is_fixed(cloud.model.integers)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("cars", [2, 3, 4, 100])
 @pytest.mark.parametrize("are_unlike", [False, True])
 def test_one_car_that_sends_anything_at_any_rate_decides_nothing(cars, are_unlike):

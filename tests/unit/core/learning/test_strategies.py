@@ -173,6 +173,7 @@ def test_a_journal_without_strategies_means_fedavg() -> None:
     assert record == ConfigRecord(SyncPolicy(), WeightPolicy(), "run", FEDAVG, "0.5")
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("fault", range(len(FAULTS)))
 def test_a_failing_step_changes_nothing(fault: int, tmp_path: Path) -> None:
     driver = start(tmp_path / "failed", strategy=StrategyConfig(OWN.name, {"fault": fault}))

@@ -75,6 +75,7 @@ class SlowNodes:
         return all(self.nodes[name].state.version == version for name in names)
 
 
+@pytest.mark.slow
 def test_a_large_model_goes_out_once_though_nodes_read_slower_than_their_tier() -> None:
     fleet = SlowNodes(12_000_000, {"n0": 1 << 19, "n1": 2 << 20})
     fleet.run_until(lambda: fleet.have("n0", "n1"), 20.0)
@@ -90,6 +91,7 @@ def test_a_large_model_goes_as_fast_as_its_nodes_take_it() -> None:
     assert TIERS["t2"].seconds_for(fleet.vector.nbytes) > 60
 
 
+@pytest.mark.slow
 def test_a_node_that_reads_nothing_holds_a_broadcast_up_for_seconds_only() -> None:
     fleet = SlowNodes(12_000_000, {"n0": 4 << 20, "n1": 0})
     fleet.run_until(lambda: fleet.have("n0"), 15.0)

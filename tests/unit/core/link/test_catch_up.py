@@ -135,6 +135,7 @@ def test_a_change_of_tier_costs_a_fraction_of_the_model(cell):
     assert cell.is_current("b")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("missed", "most"), [(1, 0.06), (12, 0.22), (30, 0.24)])
 def test_a_restart_takes_the_cheaper_of_differences_and_planes(cell, missed, most):
     kept = cell.nodes.pop("a").model
@@ -187,6 +188,7 @@ def test_planes_of_another_model_are_never_adopted(cell):
     assert (node.model, cell.refusals) == (None, ["frame_model"])
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "parts", [[(1, 2000, b"\1")], [(1, 0, b"")], [(FLOATS, 0, b"\xff" * 99)] * 9]
 )

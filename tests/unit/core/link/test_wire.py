@@ -42,6 +42,7 @@ def test_a_content_arrives_whole_and_is_settled_once_though_a_third_of_frames_is
     assert [event.seq for event in talk.of(Verdict)] == [5]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("seed", range(5))
 def test_a_node_holds_its_tiers_model_within_seconds_though_frames_are_lost(seed: int) -> None:
     talk = Conversation(seed, loss=0.1)
@@ -171,6 +172,7 @@ def test_a_node_whose_link_lags_is_not_sent_the_first_window_of_its_model_again(
     assert [each.index for each in sent if isinstance(each, Chunk)].count(0) == 1
 
 
+@pytest.mark.slow
 def test_a_crowd_that_needs_whole_models_is_served_in_bursts() -> None:
     """A window for each of a thousand nodes at once would be gigabytes."""
     downlink, now = Downlink("job", "cloud"), 0.0

@@ -155,6 +155,7 @@ def test_a_part_whose_needs_are_not_installed_does_not_show(
     assert not {"cloud", "aggregator", "backup", "gateway", "demo", "broker renew"} & shown
 
 
+@pytest.mark.slow
 def test_a_shell_completes_commands_of_two_words_and_their_flags(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

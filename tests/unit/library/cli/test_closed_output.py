@@ -9,6 +9,7 @@ import pytest
 from hetertrain import _cli
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("words", [[], ["--help"]])
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 def test_a_closed_output_ends_a_command_quietly(words, unbuffered):

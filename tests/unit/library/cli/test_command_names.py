@@ -8,6 +8,8 @@ import re
 import pytest
 
 from hetertrain import _cli
+from hetertrain._cli import parts
+from hetertrain.errors import SettingsError
 
 ENROL = "enroll --url u --node n --directory d"
 
@@ -73,3 +75,12 @@ def test_another_word_is_refused_with_the_right_one(line: str, said: str, capsys
         code = end.code
     assert code == 2
     assert said in capsys.readouterr().err
+
+
+def test_bench_is_a_command_in_a_checkout_and_names_the_remedy_in_a_wheel(monkeypatch, capsys):
+    assert "bench" in parts.installed_commands()
+    in_wheel = [point for point in parts._entry_points() if parts.BENCHMARKS not in point.value]
+    monkeypatch.setattr(parts, "_entry_points", lambda: in_wheel)
+
+    assert _cli.main(["bench", "codec", "--quick"]) == SettingsError.exit_code
+    assert "only in a checkout of Heter-Train: run script/setup" in capsys.readouterr().err

@@ -77,6 +77,7 @@ def test_a_clock_that_is_set_adds_no_time_and_a_thinned_outline_keeps_a_spike():
     assert np.nanmax(outline[:, 2]) == 99
 
 
+@pytest.mark.slow
 def test_recordings_are_shown_without_the_libraries_of_the_extras(tmp_path):
     path = tmp_path / "00000001.csv.gz"
     path.write_bytes(gzip.compress(b"time,Speed [km/h]\n0,1\n0.5,3\n"))

@@ -23,6 +23,7 @@ def cells(tmp_path):
     return cells
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("encoding", ENCODINGS)
 @pytest.mark.parametrize("num_rows", [0, 1000])
 def test_one_word_shows_the_encoding_of_a_short_or_a_long_file(cells, encoding, num_rows):

@@ -41,6 +41,7 @@ def test_a_can_log_with_an_overlong_line_is_refused(tmp_path):
         read_log(path, dbc=dbc)
 
 
+@pytest.mark.slow
 def test_a_flattened_image_a_large_cell_and_long_padding_pass(tmp_path):
     names = ",".join(f"p{n}" for n in range(12_288))
     (path := tmp_path / "a.csv").write_text(f"{names}\n" + ("7," * 12_287 + "9\n") * 2)

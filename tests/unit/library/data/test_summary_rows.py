@@ -105,6 +105,7 @@ WORDS = (
 TABLES |= {word: [*NAMES[:2], f"!{word},43,4.0"] for word in [*WORDS.split(), "Total général"]}
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", TABLES)
 def test_only_data_is_returned_and_summaries_are_counted(tmp_path, name):
     lines, reports = TABLES[name], []
@@ -131,6 +132,7 @@ def test_a_doubtful_row_is_an_error_that_an_argument_settles(tmp_path, lines):
     assert (kept(path, summaries="skip"), kept(path, summaries="keep")) == (lines[:-1], lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_random_data_loses_no_row_but_its_total(tmp_path, seed):
     rng = random.Random(seed)

@@ -80,6 +80,7 @@ def assert_is_the_drive(log, start):
     assert (log.skipped_rows, log.skipped_cells) == (0, 0)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_gives_the_same_signals(read, form):
     assert_is_the_drive(read(FORMS[form][0]), FORMS[form][1])

@@ -57,6 +57,7 @@ def test_real_and_simulated_vehicles_get_the_clean_rows(tmp_path: Path, form: st
 CELLS = st.text(',;|\t"\r\n 01.Eé') | st.sampled_from(["0100", "1E10", "1700000000123456789"])
 
 
+@pytest.mark.slow
 @settings(deadline=None, derandomize=True)
 @given(cells=st.lists(CELLS, min_size=2, max_size=4))
 def test_cells_arrive_unchanged(tmp_path_factory: pytest.TempPathFactory, cells: list[str]) -> None:

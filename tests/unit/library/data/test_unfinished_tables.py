@@ -43,6 +43,7 @@ def read(tmp_path):
     return read
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("padding", [0, 512])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "cp1252"])
 @pytest.mark.parametrize("form", [{}, {"delimiter": ";"}, {"quoting": csv.QUOTE_ALL}], ids=str)
@@ -119,6 +120,7 @@ def test_many_malformed_rows_are_an_error(read):
         read("car,x\n" + "a,1\nb,2,5\nc,3\n" * 5)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("suffix", "module"), [("gz", gzip), ("bz2", bz2), ("xz", lzma), ("zst", zstandard)]
 )

@@ -58,6 +58,7 @@ WRONG = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("condition", WRONG)
 def test_a_branch_that_the_example_does_not_take_is_refused(tmp_path, condition):
     prepare, example, axes = WRONG[condition]
@@ -80,6 +81,7 @@ RIGHT = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("prepare", RIGHT.values(), ids=RIGHT)
 def test_a_condition_that_changes_no_result_is_exported(tmp_path, prepare):
     export_model(model := Pooled(prepare), ROWS, tmp_path, dynamic_axes=TIME)

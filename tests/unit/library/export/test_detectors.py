@@ -127,6 +127,7 @@ def test_a_model_that_takes_a_dict_exports_without_strict_tracing(exported, posi
     assert session.get_inputs()[0].shape == ["batch", 4]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("inputs", [([IMAGE],), None], ids=["example", "no example"])
 def test_a_detector_s_own_export_is_verified_although_it_finds_nothing(exported, tmp_path, inputs):
     class Strict(Listed):

@@ -87,6 +87,7 @@ def test_one_row_of_zeros_gives_a_file_for_any_batch(name: str, tmp_path: Path) 
     assert_answers(tmp_path, model(x), x=x)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", SEQUENCES)
 def test_a_declared_sequence_length_is_free(name: str, tmp_path: Path) -> None:
     model, x = MODELS[name](), randn(5, 9, 4)
@@ -181,6 +182,7 @@ def test_outputs_are_named(function: Any, given: Any, expected: list[str], tmp_p
     assert_answers(tmp_path, model(x), x=x)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("function", "dtype", "reason"),
     [

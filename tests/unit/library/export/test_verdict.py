@@ -99,6 +99,7 @@ SAME = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("inputs", [X, None], ids=["example", "no example"])
 @pytest.mark.parametrize("case", SAME)
 def test_a_graph_of_the_task_s_own_is_verified_if_it_agrees(tmp_path, judged, model, case, inputs):
@@ -120,6 +121,7 @@ OTHER = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("case", OTHER)
 def test_a_graph_that_computes_something_else_is_in_doubt(tmp_path, judged, model, case):
     wrapping, why = OTHER[case]
@@ -177,6 +179,7 @@ def test_a_part_of_the_weights_is_verified_under_any_names(tmp_path, judged, mod
     assert (judged().doubts, judged().runtime) == ({}, "")
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", ["model.pte", "fast.tflite", "model.c", "model"])
 def test_a_model_in_another_format_is_in_doubt(tmp_path, judged, model, name):
     write_graph(model, tmp_path / GRAPH, X)

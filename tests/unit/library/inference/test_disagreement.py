@@ -91,6 +91,7 @@ def test_the_model_that_fails_alone_is_named_and_a_broken_sensor_counts_for_noth
     assert car.lines("failed") == [digests[graphs.index(ROOT)]]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("result", [lambda: 1 / 0, lambda: -1, lambda: math.nan, lambda: "far"])
 def test_a_faulty_function_blames_no_model_and_passes_none(car, result):
     car.install(), car.install(DOUBLE, "shadow", watch=RULE)

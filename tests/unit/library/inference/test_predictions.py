@@ -405,6 +405,7 @@ def test_a_calibration_corrects_outputs_but_not_the_reports_and_is_kept_until_it
     assert (next(stream).uncalibrated, own.apply(200)) == (None, 200)
 
 
+@pytest.mark.slow
 def test_the_command_calibrates_a_replay_without_saving_it(real, tmp_path, capsys):
     real.install(SLOW_SENSOR)
     rows = (f"{10 * row},{row % 17},{1.25 * (row % 17) + 2}" for row in range(600))

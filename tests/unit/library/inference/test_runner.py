@@ -30,6 +30,7 @@ from tests.support.nodes.model_folder import DOUBLE, ROOT, SAME
 from tests.support.waiting import WAIT_SECONDS, has_ended, wait_until
 
 
+@pytest.mark.slow
 def test_late_truths_count_for_the_deleted_models_that_predicted_and_suffice_for_a_verdict(car):
     active, shadow = car.install(), car.install(DOUBLE, "shadow")
     with car.runner() as model:
@@ -49,6 +50,7 @@ def test_late_truths_count_for_the_deleted_models_that_predicted_and_suffice_for
     assert not (car.folder / "pending").read_bytes()
 
 
+@pytest.mark.slow
 def test_a_short_script_with_its_own_library_path_reports_a_pair(car, tmp_path):
     car.install(), car.install(DOUBLE, "shadow")
     venv.create(tmp_path / "bare", symlinks=True)
@@ -175,6 +177,7 @@ def test_a_large_mask_is_scored_by_the_first_of_its_best_classes(classes, axis, 
     assert found == {"accuracy": (scores.argmax(0) == truth)[valid].mean()}
 
 
+@pytest.mark.slow
 def test_a_fast_application_writes_a_line_a_second_and_loses_no_count(car):
     car.install()
     model = car.runner()
@@ -250,6 +253,7 @@ def test_outputs_too_large_to_save_are_compressed_only_once(car, monkeypatch):
     assert car.runner().observe(3, values[:9])
 
 
+@pytest.mark.slow
 def test_an_application_that_cannot_create_files_recovers_from_a_cut_during_a_write():
     code = """import os, pathlib, sys, fcntl
 from hetertrain._inference.scoring.pending_file import PendingFile

@@ -97,6 +97,7 @@ def test_a_state_needs_no_batch_axis_is_not_scored_and_may_start_at_another_valu
     assert (car.errors("active"), sorted(car.errors("candidate"))) == ([4, 7, 4, 7], [3, 3, 9, 9])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("keep", "least", "most"), [(0.98, 100, 200), (1.0, 0, 0)])
 def test_a_late_shadow_is_compared_once_it_has_forgotten_its_start(
     car, monkeypatch, keep, least, most

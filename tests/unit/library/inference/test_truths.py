@@ -36,6 +36,7 @@ def test_a_release_is_scored_by_name_or_fails(car, graph, error, is_restarted, m
     assert car.errors() == [1, error]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("graphs", "numbers", "errors"),
     [
@@ -114,6 +115,7 @@ def test_gaps_in_a_truth_reach_the_function_and_neither_fail_nor_excuse_a_model(
     assert (car.errors(), model.lost_truths) == (errors, lost)
 
 
+@pytest.mark.slow
 def test_a_fast_second_process_loses_truths_only_beyond_its_bytes(car, monkeypatch):
     monkeypatch.setattr(observer, "EARLY_BYTES_MAX", 1 << 21)
     car.install()

@@ -228,6 +228,7 @@ def mean_ap(found, true):
     )
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("convert", CONVENTIONS.values(), ids=CONVENTIONS)
 @pytest.mark.parametrize("side", [0, 1])
 @pytest.mark.parametrize("made", [{}, {"num": 1, "objects": 5, "noise": 0, "recall": 1}])
@@ -246,6 +247,7 @@ def test_boxes_that_are_no_corners_are_refused_though_both_sides_agree(name):
         float(mean_ap(*pair))
 
 
+@pytest.mark.slow
 def test_a_poor_detector_and_a_damaged_annotation_are_not_refused():
     rng = np.random.default_rng(5)
     for seed in range(20):

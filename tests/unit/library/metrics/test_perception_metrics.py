@@ -136,6 +136,7 @@ def test_detections_in_a_crowd_and_beyond_the_best_hundred_do_not_count():
 
 
 @pytest.mark.slow
+@pytest.mark.variations
 @pytest.mark.parametrize("scale", SCALES)
 @pytest.mark.parametrize(("cars", "frames", "skill"), [(3, 80, 0.5), (4, 80, 4), (100, 2, 2)])
 def test_the_fleets_map_is_that_of_all_frames(cars, frames, skill, scale):
@@ -200,6 +201,7 @@ def test_a_few_objects_count_fully_though_one_car_has_most_of_them():
     assert is_better(MAP, of(10, 1, 1), of(4, 2, 2))
 
 
+@pytest.mark.slow
 def test_one_object_that_completes_the_recall_does_not_outweigh_ten_false_detections():
     def of(num_false, last):
         found = [FOUND] * 100 + [FOUND | {"scores": [0.9]}] * num_false

@@ -45,6 +45,7 @@ def data(tmp_path: Path) -> Path:
     return folder
 
 
+@pytest.mark.variations
 @needs_sandbox
 @pytest.mark.parametrize(
     ("code", "expected"),

@@ -71,6 +71,7 @@ ALLOWED = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("abi", ALLOWED)
 def test_files_and_network_are_closed_with_every_landlock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, abi: int

@@ -51,6 +51,7 @@ print(json.dumps([name for name, value in state().items() if value != before[nam
 """
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "attempt",
     [

@@ -65,11 +65,13 @@ def test_a_torch_without_its_distributed_package_is_named_on_import(monkeypatch)
         runpy.run_path(site.__file__)
 
 
+@pytest.mark.slow
 @needs_namespace
 def test_the_namespace_has_loopback_and_no_route() -> None:
     assert run_isolated([sys.executable, "-c", REPORT]) == "0 routes\n"
 
 
+@pytest.mark.slow
 @needs_namespace
 def test_a_command_that_fails_or_hangs_is_reported() -> None:
     with pytest.raises(SiteError, match="exit code 3:\nthe cause"):

@@ -92,6 +92,7 @@ def assert_all_learn(model, signals):
             assert len(each.unique(dim=0)) == len(each), name
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("kind", LAYERS)
 def test_old_inputs_give_the_old_outputs_and_the_new_parts_learn(kind, change, file):
@@ -110,6 +111,7 @@ def test_old_inputs_give_the_old_outputs_and_the_new_parts_learn(kind, change, f
     assert_all_learn(new, now["signals"])
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("is_named", [False, True], ids=["never named", "named now"])
 @pytest.mark.parametrize("kind", LAYERS)
 def test_without_old_names_new_entries_are_the_last_and_none_wins(kind, is_named, file):
@@ -439,6 +441,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("case", REFUSED)
 def test_what_is_ambiguous_is_refused_with_a_remedy(case, file):
     layers, before, now, text = REFUSED[case]

@@ -67,6 +67,7 @@ class Quantised(Moved):
 
 
 @pytest.mark.slow
+@pytest.mark.variations
 @pytest.mark.filterwarnings("ignore")  # The exporter's.
 @pytest.mark.parametrize("task", [Moved, NamesItsDevice, OwnExport, Quantised])
 def test_a_model_on_a_gpu_is_exported_and_compared(tmp_path, capsys, task):

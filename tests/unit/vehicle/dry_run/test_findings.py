@@ -101,6 +101,7 @@ ERRORS = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("task", ERRORS)
 def test_the_dry_run_has_an_error_for_what_it_proves(task, tmp_path):
     found = findings_of(task, tmp_path)
@@ -109,6 +110,7 @@ def test_the_dry_run_has_an_error_for_what_it_proves(task, tmp_path):
     assert bool(found) == (task is not Sound)
 
 
+@pytest.mark.slow
 def test_try_shows_its_figures_fails_and_names_no_next_step(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(run, "forecast", no_forecast)
     monkeypatch.setattr(run, "dry_run_findings", lambda *_, **__: [])

@@ -379,6 +379,7 @@ DELIBERATE = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_mistake_gets_one_finding_which_is_an_error_if_it_is_proven(name):
     mistaken, text = MISTAKES[name]
@@ -388,11 +389,13 @@ def test_a_mistake_gets_one_finding_which_is_an_error_if_it_is_proven(name):
     assert finding.code in TASK_REFUSALS or not finding.is_error
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", DELIBERATE)
 def test_what_a_task_may_do_on_purpose_is_only_a_warning(name):
     assert [each.severity for each in findings_of(DELIBERATE[name])] == ["warning"]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", IDIOMS)
 def test_a_sound_idiom_gets_no_warning(name):
     assert warnings_of(IDIOMS[name]) == []
@@ -440,6 +443,7 @@ def fine_tuned(*, is_loaded, is_frozen, is_head_loaded=False):
     return model
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("is_loaded", [False, True])
 @pytest.mark.parametrize("is_frozen", [False, True])
 def test_a_new_head_that_shared_leaves_out_is_told_from_a_backbone(is_loaded, is_frozen):

@@ -12,7 +12,7 @@ from hetertrain_vehicle.dry_run import stages
 from tests.support.tasks.dry_runs import dry_run
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_only_the_trainers_model_lives_and_the_initial_model_is_the_built_one(
     tmp_path, monkeypatch
 ):

@@ -9,6 +9,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 SCRIPTS = ("averaged_classifier", "image_classifier", "small_gpt", "text_classifier", "word_model")
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_an_ordinary_script_that_adds_a_file_to_its_export_gets_no_word(script, tmp_path, capsys):
     class WithLabels(find_task(f"tests.support.tasks.scripts.{script}:")):

@@ -89,6 +89,7 @@ def scaling_in_place(_self, batch, *_):
     return batch
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("change", [scaling, scaling_in_place])
 @pytest.mark.parametrize(
     "hook", ["on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer"]
@@ -155,12 +156,14 @@ def with_hook(warned, x, collate, change):
     return warned(data=lambda: loaders(x, collate), on_after_batch_transfer=on_after_batch_transfer)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("case", CHANGING)
 def test_any_change_of_the_inputs_in_a_hook_is_named(warned, case):
     (text,) = with_hook(warned, *CHANGING[case])
     assert "on_after_batch_transfer changes the model's inputs" in text
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("case", HARMLESS)
 def test_a_hook_that_leaves_the_inputs_values_alone_gets_no_warning(warned, case):
     assert with_hook(warned, *HARMLESS[case]) == []
@@ -244,6 +247,7 @@ KEPT = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("case", KEPT)
 def test_a_threshold_from_an_epoch_s_end_is_named_with_both_figures(warned, case):
     (text,) = warned(Alarm, **KEPT[case])
@@ -271,6 +275,7 @@ def test_a_threshold_in_forward_is_named_even_if_no_metric_shows_it(warned):
     assert "the attribute limit," in text
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("headline", ["mae", "alarms"])
 def test_a_threshold_in_a_buffer_gets_no_warning(warned, headline):
     assert warned(Alarm, headline=headline, keep=buffer(persistent=True)) == []
@@ -366,6 +371,7 @@ FROM_SETUP = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("case", FROM_SETUP)
 def test_scaling_that_setup_takes_from_the_data_module_is_named(warned, case):
     default, read, apply = FROM_SETUP[case]
@@ -399,6 +405,7 @@ def test_sizes_names_and_weights_that_setup_takes_from_the_data_get_no_warning(w
     assert warned(Scoring, data=Measured) == []
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("counter", ["current_epoch", "global_step"])
 def test_a_forward_that_reads_the_trainer_s_progress_is_named(warned, counter):
     def forward(self, x):
@@ -427,6 +434,7 @@ def test_an_evaluated_copy_that_forward_does_not_use_is_named(warned):
     assert "evaluate calls average, but forward and so the ONNX file use net" in text
 
 
+@pytest.mark.slow
 def test_an_evaluated_copy_that_forward_uses_gets_no_warning(warned):
     def forward(self, x):
         return (self.net if self.training else self.average)(x)[:, 0]

@@ -116,6 +116,7 @@ def test_an_equal_graph_of_the_task_s_own_gets_no_word(warned, capsys, options):
     assert GRAPH not in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_branch_that_only_real_inputs_take_is_named(warned):
     class Branching(nn.Sequential):
         def forward(self, x):
@@ -227,6 +228,7 @@ def test_changed_weights_are_named_with_both_figures(warned):
     assert figures_in(text)[1] < figures_in(text)[0]
 
 
+@pytest.mark.slow
 def test_a_graph_that_does_a_transfer_hook_s_work_gets_no_warning(warned, tmp_path):
     import lightning.pytorch as pl
 
@@ -287,7 +289,7 @@ def test_try_gives_the_whole_fleet_s_figures_for_its_best_model_once(tmp_path):
     assert released < 0.75 < 0.85 < stated
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_try_lets_the_trained_model_s_metrics_clear_a_softmax(tmp_path, capsys):
     def write(model, path):
         float32(Wrapped(model, after=lambda logits: logits.softmax(1)), path)

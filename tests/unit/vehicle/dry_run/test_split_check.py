@@ -69,6 +69,7 @@ CHANGING = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("case", CHANGING)
 def test_a_split_that_leaks_held_out_rows_is_named_with_its_remedy(case, warnings_of):
     split, more, cause = CHANGING[case]
@@ -98,6 +99,7 @@ SOUND = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("case", SOUND)
 def test_shuffling_augmentation_and_random_windows_get_no_warning(case, warnings_of):
     assert warnings_of(*SOUND[case]) == ()

@@ -1,5 +1,7 @@
 """A whole agent asks a broker for admission to its job, in virtual time."""
 
+import pytest
+
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.messages import NodeState
 from hetertrain_core.transport import mqtt
@@ -43,6 +45,7 @@ def test_a_refused_vehicle_asks_without_a_job_and_connects_again_once_it_is_admi
     assert 60 < car.connections[1] < 80
 
 
+@pytest.mark.slow
 def test_a_vehicle_that_is_never_admitted_asks_ever_more_rarely(tmp_path):
     car = Unlisted(tmp_path, admitted_at=1e9).live(1000)
     assert len([at for at in car.requests() if at > 500]) <= 4

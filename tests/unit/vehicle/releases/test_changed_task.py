@@ -68,6 +68,7 @@ def test_a_worse_canary_is_held_to_the_old_model_on_the_same_inputs(tmp_path, in
     assert window(state).breaks(">=")
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("obstacle", ["unfit", "fails", "declined", "pinned"])
 def test_new_classes_are_not_compared_with_earlier_drives(tmp_path, obstacle):
     settings = {"declined": {"accept_shadows": False}, "pinned": {"key_holder_fingerprint": "0"}}
@@ -81,6 +82,7 @@ def test_new_classes_are_not_compared_with_earlier_drives(tmp_path, obstacle):
         assert window(state).limit == pytest.approx(0.95 * 0.56)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("held_out", "accuracy", "is_good"),
     [(0.7, 0.5, False), (0.35, 0.35, False), (0.95, 0.62, True), (0, 0.62, True), (0, 0.58, False)],

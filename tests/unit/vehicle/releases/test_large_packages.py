@@ -68,6 +68,7 @@ class Trip(Run):
             self.send(self._free_at - self.now, each.frame)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("tier", "stall_seconds"), [("t2", 0), ("t3", 0), ("t4", 30)])
 def test_a_slow_link_carries_a_package_once(tmp_path, tier, stall_seconds):
     trip = Trip(make_package(tmp_path), tier=tier, stall_seconds=stall_seconds).live(70)
@@ -149,6 +150,7 @@ def test_unchanged_weights_count_against_no_budget_again(tmp_path):
     assert not list((trip.settings.directory / "bases").iterdir())
 
 
+@pytest.mark.slow
 def test_earlier_weights_make_way_for_a_new_package(tmp_path):
     Trip(make_package(tmp_path), tier="t3").live(35)
     trip = Trip(make_package(tmp_path, size_bytes=SIZE + 1), 2, tier="t3", disk_mib=13).live(50)

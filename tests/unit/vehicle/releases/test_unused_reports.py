@@ -49,6 +49,7 @@ def pair(release="NEW", shadow="OLD", candidate=GOOD, active=GOOD):
     return {"release": release, "shadow": shadow, "candidate": candidate, "active": active}
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("report", "cause", "detail"),
     [

@@ -124,6 +124,7 @@ def trained(task, steps):
 FAULTS = [(0, nan), (0, inf), (2, nan), (2, inf), (2, RAISES), (0, 1e30), (2, BAD_GRADIENT)]
 
 
+@pytest.mark.variations
 @pytest.mark.filterwarnings("ignore:Detected call of")
 @pytest.mark.parametrize(
     ("task", "fault"),
@@ -140,6 +141,7 @@ def test_a_bad_batch_leaves_the_model_exactly_as_if_it_were_not_there(task, faul
     assert car.pop_skipped() == twin.pop_skipped() == (0, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "options"),
     [
@@ -186,6 +188,7 @@ def test_a_model_that_has_diverged_fails_in_that_step_and_blames_no_example(data
     assert not left_out(logs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "shuffle"), [(400, False), (128, False), (128, True)])
 def test_several_bad_examples_are_left_out_and_no_sound_one(size, shuffle):
     rows = ROWS[:400].clone()
@@ -195,6 +198,7 @@ def test_several_bad_examples_are_left_out_and_no_sound_one(size, shuffle):
     assert left_out(logs) == {3, 100, 333}
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("workers", [0, 1])
 @pytest.mark.parametrize("error", [StopIteration, OSError])
 def test_a_bad_file_is_taken_neither_for_the_end_nor_for_a_fault_of_the_gpu(error, workers):

@@ -42,6 +42,7 @@ print(json.dumps([has_compiler, weights, compiled, len(graphs)]))
 """
 
 
+@pytest.mark.slow
 def test_optimisers_need_no_compiler_until_a_task_compiles_them():
     plain = {}
     exec(TRAINING, plain)

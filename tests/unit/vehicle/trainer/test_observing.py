@@ -40,6 +40,7 @@ def assert_unchanged(build, **changes):
     return decode_report(observed.report.batch_norm, layers_of(trainer.layout.places))
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", LOSSES)
 def test_no_loss_changes(name):
     assert "0" in assert_unchanged(partial(learner, LOSSES[name]))
@@ -156,6 +157,7 @@ COMPILED = {
 
 
 @pytest.mark.slow
+@pytest.mark.variations
 @pytest.mark.parametrize("name", COMPILED)
 def test_layers_in_compiled_code_are_measured_without_a_change(name):
     torch.compiler.reset()

@@ -203,6 +203,7 @@ def from_label(_self, node):
 LOSS_WEIGHTS = ["criterion.pos_weight", "criterion.pos", "class_weights"]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("name", "is_local"), [*itertools.product(LOSS_WEIGHTS, (False, True)), ("costs", True)]
 )
@@ -288,6 +289,7 @@ class Reading(Plain):
         return float(batch[-1] if isinstance(batch, tuple) else batch)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "data",
     [

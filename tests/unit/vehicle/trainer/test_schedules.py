@@ -138,6 +138,7 @@ def restart(trainer, folder):
     return start(type(trainer.task), folder)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("event", [synchronise, reload, evaluate, restart])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_schedule_continues_exactly(kind, event, tmp_path):
@@ -149,6 +150,7 @@ def test_a_schedule_continues_exactly(kind, event, tmp_path):
         trainer = trainer if done % 3 else event(trainer, tmp_path)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("event", [synchronise, restart])
 @pytest.mark.parametrize(
     ("steps", "is_resumed", "rate"), [(8, True, 0.1), (8, False, 0.1 / 256), (2, True, 0.1 / 4)]
@@ -161,6 +163,7 @@ def test_a_schedule_that_has_run_out_restarts_when_training_resumes(
     assert [trainer.step(), trainer.step()] == pytest.approx([rate, rate / 2])
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("event", [synchronise, reload, evaluate, restart])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_long_turn_advances_a_schedule_as_far_as_a_short_one(kind, event, tmp_path):
@@ -175,6 +178,7 @@ def test_a_long_turn_advances_a_schedule_as_far_as_a_short_one(kind, event, tmp_
     assert (trainer.task.seen, trainer.task.step.total) == (plain_loop(task, 4), 3)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("replayed", [0, 100])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_changed_rate_applies_at_the_same_position(kind, replayed, monkeypatch):
@@ -280,6 +284,7 @@ def test_a_copy_of_a_scheduler_does_not_step_the_original():
     assert scheduler.last_epoch == 1
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("with_optimizer", [False, True])
 @pytest.mark.parametrize("kind", ["warm-up", "one cycle", "cosine", "sequential", "plateau"])
 def test_a_task_may_carry_its_schedule_over_by_itself(kind, with_optimizer, tmp_path):
@@ -340,6 +345,7 @@ def test_a_helper_with_tensors_is_not_taken_for_a_scheduler():
     assert trainer.task.schedulers[0].count == 1
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("task", "after"),
     [

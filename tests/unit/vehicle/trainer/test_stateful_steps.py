@@ -183,6 +183,7 @@ def test_a_hidden_state_in_the_task_does_not_keep_its_nan(task, place):
     assert_same(trained(task(data_with([place], FAULTS[0])), 6), trained(task(GOOD), 6))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize(("count", "every"), [(32, 20), (64, 3)])
 def test_a_long_step_trains_on_all_good_batches_among_many_bad_ones(count, every, fault):
@@ -204,6 +205,7 @@ def test_the_example_that_a_scaler_would_hide_is_left_out_and_the_scale_stays():
     assert trainer.task.tools["scaler"].get_scale() == Scaled.scale
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("task", [Scaled, FusedAndAccumulating])
 @pytest.mark.parametrize("target", [1.0, 1e6])
 def test_overflows_are_left_to_the_scaler_even_below_a_scale_of_one(task, target):
@@ -257,6 +259,7 @@ class Prefetching(Plain):
         return loss
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_step_that_prefetches_gets_past_a_bad_batch_and_blames_no_sound_example(fault):
     rows = ROWS[:40].clone()

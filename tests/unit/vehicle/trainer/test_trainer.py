@@ -74,6 +74,7 @@ def endless() -> Iterator[Batch]:
         yield from batches(1)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "make_batches",
     [

@@ -78,6 +78,7 @@ def test_a_checkpoint_of_an_earlier_release_lets_no_repeat_in(cloud):
     assert cloud.merges("direct", fresh(cloud, 1))
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("seed", range(3))
 def test_clones_that_take_turns_count_once_among_late_repeats(cloud, seed):
     chance, clones, updates = random.Random(seed), [count(), count()], []

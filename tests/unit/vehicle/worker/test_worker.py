@@ -375,6 +375,7 @@ def test_a_gateways_own_version_keeps_the_number_and_the_unsent_progress() -> No
     assert worker.version == 7
 
 
+@pytest.mark.slow
 def test_a_node_needs_little_memory_beside_the_model_and_its_own_two_vectors() -> None:
     size, rng = 1 << 23, np.random.default_rng(0)
     tracemalloc.start()

@@ -63,6 +63,7 @@ def table(bench: Bench, screen: Screen, caption: str, **more: Any) -> list[dict[
     return rows
 
 
+@pytest.mark.slow
 def test_only_eligible_vehicles_that_are_online_count_as_a_jobs_online_vehicles(
     bench: Bench, printed: Printed
 ) -> None:
@@ -149,6 +150,7 @@ def test_the_split_shows_vehicles_that_work_on_another_job_than_their_assigned_o
     assert [(row["Assigned"], row["Online"]) for row in split] == [(2, 3), (2, 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("direction", "sign"), [("max", 1), ("min", -1)])
 @pytest.mark.parametrize(("later", "best"), [((0.7,), 3), ((0.8, 0.7), 3), ((0.7, 0.8), 4)])
 def test_the_best_is_not_worse_than_the_latest_while_its_model_waits_for_the_disk(

@@ -104,6 +104,7 @@ def test_stop_when_waits_for_starting_and_failed_vehicles_until_they_recover(any
     assert earlier["text"] == "1 of 3 eligible vehicles; 2 without a result"
 
 
+@pytest.mark.slow
 def test_skipped_data_counts_once_and_outlives_restarts_until_it_is_repaired(fleet):
     first, second = TRAINS | {"skipped_data": (3, 100)}, TRAINS | {"skipped_data": (0, 1100)}
     text = "1 of 3 eligible vehicles; 2 without a result; 2 vehicles skipped 3 files and 1,200 rows"
@@ -119,6 +120,7 @@ def test_skipped_data_counts_once_and_outlives_restarts_until_it_is_repaired(fle
     assert "skipped" not in fleet.job()["coverage"]["text"]
 
 
+@pytest.mark.variations
 def test_parked_and_stuck_vehicles_do_not_block_a_job_for_ever(fleet):
     fleet.hear(TRAINS, {"is_online": False}, {"doing": "loading"})
     fleet.bench.clock.move(hours=2)
@@ -148,6 +150,7 @@ def refusal(needs=(), task="a:B", **settings):
     return DECLINES | {"refused_jobs": {"fleet": why}, "refusals": {"fleet": refusal_in(why)}}
 
 
+@pytest.mark.slow
 def test_the_jobs_own_needs_exempt_vehicles_even_after_a_failure(fleet, printed):
     fleet.hear(TRAINS, FAILS, {})
     job = fleet.hear(TRAINS, *[refusal(("cores >= 9999",))] * 2)
@@ -161,6 +164,7 @@ def test_the_jobs_own_needs_exempt_vehicles_even_after_a_failure(fleet, printed)
     assert fleet.is_blocked
 
 
+@pytest.mark.slow
 def test_owners_choices_block_only_a_job_that_few_vehicles_take(fleet, monkeypatch):
     monkeypatch.setattr(assignment, "find_spec", lambda _: None)
     fleet.hear(refusal(accept_jobs=()), refusal(key_holder_fingerprint="0"), refusal())
@@ -173,6 +177,7 @@ def test_owners_choices_block_only_a_job_that_few_vehicles_take(fleet, monkeypat
     assert not alerts(fleet.bench)
 
 
+@pytest.mark.slow
 def test_a_single_failure_after_an_update_clears_without_a_turn(fleet):
     rests = {"doing": "standby"}
     damage = "package_damaged: a.py; the package is fetched again"
@@ -185,6 +190,7 @@ def test_a_single_failure_after_an_update_clears_without_a_turn(fleet):
     assert fleet.hear(rests, rests, rests)["coverage"]["failed"] == 2
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("labels", "warns"), [({}, True), ({"kind": "van"}, False)])
 def test_a_release_warns_of_the_excluded_vehicles_that_it_reaches(fleet, labels, warns):
     fleet.client.post(f"{JOB}/exclude", json={"nodes": CARS[1:]})
@@ -208,6 +214,7 @@ def test_causes_are_grouped_and_bounded():
     assert [(each.vehicles, len(each.nodes)) for each in causes] == [(99, 3), (1, 1), (1, 1)]
 
 
+@pytest.mark.slow
 def test_alerts_outlive_the_job_and_a_restart_until_the_vehicles_are_excluded(fleet, printed):
     fleet.hear(TRAINS, FAILS, DECLINES)
     fleet.set(state="completed")
@@ -239,6 +246,7 @@ def test_a_release_is_not_refused_because_most_vehicles_decline_to_train(fleet):
     assert any("1 of 3 eligible vehicles; 2 declined" in each for each in made["warnings"])
 
 
+@pytest.mark.slow
 def test_a_release_carries_its_coverage_and_keeps_the_alerts_until_it_is_replaced(fleet, printed):
     fleet.hear(TRAINS, FAILS, DECLINES)
     fleet.set(state="completed")
@@ -278,11 +286,13 @@ def test_vehicles_behind_a_cell_count(fleet):
     assert fleet.job()["coverage"]["text"] == POOR
 
 
+@pytest.mark.variations
 def test_a_job_of_an_earlier_release_has_unknown_coverage(fleet, printed):
     fleet.set(state="completed", tally=None)
     assert "Coverage     unknown" in printed("job status", "fleet", fleet.hear(*[TRAINS] * 3))
 
 
+@pytest.mark.variations
 def test_forgetting_a_vehicle_and_deleting_a_job_erase_their_rows(fleet):
     def stored():
         with fleet.bench.plane.database.read() as transaction:

@@ -40,6 +40,7 @@ def status(rounds):
     return client.get("/api/v1/jobs/fleet").json(), mine
 
 
+@pytest.mark.slow
 def test_drift_is_reported_until_a_better_model_is_released(rounds, capsys):
     rounds.release()
     for version in (20, 30):
@@ -81,6 +82,7 @@ def printed_status(rounds, capsys):
     return " ".join(capsys.readouterr().out.split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("terms", "options"),
     [
@@ -102,6 +104,7 @@ def test_advice_to_release_keeps_the_audience_of_the_present_release(
     assert f"`{command}`" in status(rounds)[1][0]["advice"]
 
 
+@pytest.mark.slow
 def test_a_stopped_job_reports_no_drift_of_a_release_that_was_replaced(rounds):
     rounds.release()
     rounds.play(40, {40: [1.5] * 3, 8: [3.0] * 3})
@@ -143,6 +146,7 @@ def test_a_node_that_dominates_is_the_first_cause_of_a_divergence(rounds):
     assert "updates from before the exclusion of car-3" in text
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("errors", "text"),
     [
@@ -168,6 +172,7 @@ def test_status_and_console_say_whose_gain_they_show(rounds, errors, text):
     assert text.split(";")[0] in headline_stats(parse(JobShown, job))[-1][2]
 
 
+@pytest.mark.slow
 def test_no_rollback_is_advised_to_a_version_that_was_taken_back_or_fails_too(rounds):
     for version in (20, 30):
         rounds.play(8, {version: [9.0] * 3, 8: [0.5] * 3})

@@ -64,6 +64,7 @@ def test_a_vehicle_is_told_to_take_the_running_job_of_the_highest_priority_that_
     assert jobs_taken() == ["fleet", "fleet"]
 
 
+@pytest.mark.slow
 def test_a_custom_strategy_is_tried_outside_the_control_plane(
     bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

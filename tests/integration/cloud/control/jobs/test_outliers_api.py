@@ -96,6 +96,7 @@ def test_alert_status_and_history_say_that_a_suspension_has_rolled_the_job_back(
         assert f"than version {to}, so the job rolled back to that, as version {made}" in text
 
 
+@pytest.mark.slow
 def test_one_differing_result_names_a_node_only_if_the_job_completes_with_it(bench):
     for _ in range(30):
         if not bench.fleet.suspects:

@@ -166,6 +166,7 @@ def test_vehicles_that_a_job_excludes_go_to_the_other_one(fleet):
     assert fleet.on("a") == excluded
 
 
+@pytest.mark.slow
 def test_vehicles_that_were_not_heard_for_a_month_count_for_no_job(fleet):
     fleet.start("b")
     fleet.settle()

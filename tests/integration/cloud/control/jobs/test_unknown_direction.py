@@ -89,6 +89,7 @@ def alerts(bench: Bench) -> list[str]:
     return [code for code in codes if code in ("job_direction_unknown", "job_diverging")]
 
 
+@pytest.mark.slow
 def test_the_job_names_no_best_version_and_every_place_gives_the_remedy(bench, monkeypatch, capsys):
     declare(bench, headline_metric="deviation")
     train(bench, 1.3, 0.9, 0.5, 0.3, 0.2, 0.2)
@@ -119,6 +120,7 @@ def test_a_declared_direction_gives_a_best_version_with_and_without_the_aggregat
     assert status(bench)["best"] == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("metric", "sign", "warning"), [("deviation", 1, ""), ("nll", -1, "nll is negative")]
 )
@@ -146,6 +148,7 @@ def test_a_stored_guess_about_a_known_error_is_corrected(bench):
     assert kept_versions(folder(bench) / BEST) == [3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("metric", "declared"), [("accuracy", {}), ("grip", {"headline_direction": "max"})]
 )

@@ -47,6 +47,7 @@ def test_an_unreadable_history_is_named_and_hides_no_other_job(bench, client):
     assert client.delete(f"{API}/jobs/fleet?confirm=true").is_success
 
 
+@pytest.mark.variations
 @pytest.mark.usefixtures("unreadable")
 def test_no_answer_makes_the_job_look_untrained(client, run):
     for path in ("versions", "versions/7", "metrics", "refusals"):
@@ -60,6 +61,7 @@ def test_no_answer_makes_the_job_look_untrained(client, run):
     assert status.endswith("Next: hetertrain alerts\n")
 
 
+@pytest.mark.variations
 @pytest.mark.usefixtures("unreadable")
 def test_the_console_names_the_cause_and_shows_no_empty_chart(bench):
     text = visit(bench, job.SCREEN, name="fleet")

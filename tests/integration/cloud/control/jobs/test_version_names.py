@@ -1,5 +1,7 @@
 """``best`` and ``latest`` name versions wherever the API takes one."""
 
+import pytest
+
 from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path
 from tests.support.builders import note_version
 from tests.support.cloud.control import JOB, code
@@ -9,6 +11,7 @@ __all__ = ["client", "run"]
 PATH = "/api/v1/jobs/fleet/versions"
 
 
+@pytest.mark.slow
 def test_every_route_with_a_version_takes_its_names(bench, client):
     folder = bench.directory / "jobs" / "fleet"
     checkpoint_path(folder / BEST, 7).unlink()

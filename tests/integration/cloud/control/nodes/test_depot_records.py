@@ -129,6 +129,7 @@ def site(bench):
     return Site(bench)
 
 
+@pytest.mark.slow
 def test_a_rollback_names_the_depot_until_that_has_confirmed_it(site, run):  # noqa: F811
     site.release(share=1.0)
     site.talk()
@@ -164,6 +165,7 @@ def test_an_automatic_rollback_counts_only_the_vehicles_that_may_still_get_the_r
     assert "offer that release to 3 vehicles" in site.alerts()[ALERT]
 
 
+@pytest.mark.slow
 def test_a_parked_vehicle_has_not_heard_what_its_depot_holds(site, run):  # noqa: F811
     site.release(share=1.0)
     site.say(1, 0)
@@ -187,6 +189,7 @@ def test_a_parked_vehicle_has_not_heard_what_its_depot_holds(site, run):  # noqa
     assert "1 vehicle waits to switch from slope-1" in site.show(1)["aftermath"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["in_use", "downloading"])
 def test_an_outdated_vehicle_has_not_heard_a_rollback(site, state):
     site.release(share=1.0)
@@ -208,6 +211,7 @@ def short_lists(monkeypatch):
         monkeypatch.setattr(module, "DEPOT_VEHICLES_MAX", 2)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_lists")
 def test_a_depot_with_a_cut_list_gets_all_orders_and_only_its_vehicles_confirm(site):
     site.lists = lambda: [
@@ -228,6 +232,7 @@ def test_a_depot_with_a_cut_list_gets_all_orders_and_only_its_vehicles_confirm(s
     assert site.show(1)["is_rollback_confirmed"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_lists")
 @pytest.mark.parametrize("kept", [slice(0, 1), slice(1, 2)])
 def test_a_list_in_parts_confirms_only_when_it_is_whole(site, kept):
@@ -252,6 +257,7 @@ def test_a_release_that_came_and_went_during_an_outage_concerns_no_depot(site):
     assert (site.show(1)["unconfirmed_by"], ALERT in site.alerts()) == ([], False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["revoke", "decommission"])
 def test_a_revocation_is_heard_only_once_the_depot_has_installed_it(site, action):
     site.cut()
@@ -271,6 +277,7 @@ def test_a_revocation_is_heard_only_once_the_depot_has_installed_it(site, action
     assert (ALERT in site.alerts(), site.pill()["tone"]) == (False, "good")
 
 
+@pytest.mark.slow
 def test_a_connected_depot_confirms_orders_without_an_alert(site):
     site.release(share=1.0)
     site.talk()
@@ -309,6 +316,7 @@ def test_an_offline_depot_has_the_links_end_and_an_unknown_backlog(site, run):  
     assert 'backlog_updates{cell="depot"}' not in site.client.get("/metrics").text
 
 
+@pytest.mark.slow
 def test_a_backlog_is_unknown_until_the_gateway_of_each_running_job_is_connected(site):
     site.centre.start_job()
     site.check_in(gateways=[{"job": "fleet", "backlog_updates": 7}])
@@ -333,6 +341,7 @@ def test_a_wrong_clock_is_named_until_it_is_set(site, hours, words):
     assert ALERT not in site.alerts()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("hours", "words"), [(3, "3 hours ahead"), (-3, "3 hours behind")])
 def test_an_older_depots_wrong_clock_is_named_within_three_minutes(site, hours, words):
     def refused():
@@ -347,6 +356,7 @@ def test_an_older_depots_wrong_clock_is_named_within_three_minutes(site, hours, 
     assert ALERT not in site.alerts()
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("hours", [3, -3])
 def test_a_depot_with_a_wrong_clock_and_a_failing_disk_says_both(
     site, tmp_path, monkeypatch, hours
@@ -384,6 +394,7 @@ def test_a_depot_with_a_wrong_clock_and_a_failing_disk_says_both(
     assert ("disk" in site.record()["problem"], site.record()["unconfirmed"]) == (False, [])
 
 
+@pytest.mark.slow
 def test_neither_a_stranger_nor_a_replay_plants_a_problem_or_causes_many_calls(site):
     assert code(site.check_in(key="other", at=5, disk_problem="full")) == "cell_refused"
     assert site.talk() == 0
@@ -418,6 +429,7 @@ def test_a_full_disk_is_named_from_a_heartbeat_alone_and_outlasts_the_link(site,
     assert ALERT not in site.alerts()
 
 
+@pytest.mark.slow
 def test_a_rollback_is_confirmed_soon_after_a_long_full_disk_has_room_again(site):
     site.release(share=1.0)
     site.talk()
@@ -438,6 +450,7 @@ def start_idle_job(site):
     site.bench.plane.live.on_status(make_status(active=0))
 
 
+@pytest.mark.slow
 def test_an_outage_blames_no_node_unless_some_are_not_behind_the_depot(site, run):  # noqa: F811
     site.cut()
     start_idle_job(site)
@@ -450,6 +463,7 @@ def test_an_outage_blames_no_node_unless_some_are_not_behind_the_depot(site, run
     assert "failing" not in [check["state"] for check in found["checks"]]
 
 
+@pytest.mark.slow
 def test_a_depots_problem_replaces_the_advice_on_priorities(site):
     start_idle_job(site)
     say(site.bench, "car-0", job="other")
@@ -460,6 +474,7 @@ def test_a_depots_problem_replaces_the_advice_on_priorities(site):
     assert "Its depot depot has a problem" in site.get("nodes/car-1/explanation")["summary"]
 
 
+@pytest.mark.slow
 def test_vehicles_that_run_a_release_from_after_the_backup_do_not_lack_a_model(site):
     site.release(share=1.0)
     site.say(1, 0, 1, 2, state="taken_back", is_good=False)
@@ -471,6 +486,7 @@ def test_vehicles_that_run_a_release_from_after_the_backup_do_not_lack_a_model(s
     assert "no model" not in str(site.alerts())
 
 
+@pytest.mark.slow
 def test_the_model_of_a_parked_vehicle_is_unknown_after_a_restore(site):
     site.release(share=1.0)
     site.say(1, 0, 1, 2, state="taken_back", is_good=False)

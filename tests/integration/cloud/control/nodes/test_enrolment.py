@@ -60,6 +60,7 @@ class SlowBroker:
         assert self.may_go_on.wait(WAIT_SECONDS)
 
 
+@pytest.mark.slow
 def test_while_many_nodes_enrol_at_once_the_api_answers_others(bench: Bench) -> None:
     claim = bench.claim(bench.client(), uses=60)
     broker = bench.plane.access = SlowBroker()
@@ -333,6 +334,7 @@ def test_a_vehicle_may_speak_in_its_own_name_and_hear_its_jobs_only() -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hours_off", [-14 * 24, -72, -1, 1, 72, 14 * 24])
 def test_all_that_a_depot_checks_is_valid_by_its_wrong_clock_through_renewals(
     bench: Bench, hours_off: int

@@ -114,6 +114,7 @@ def test_nodes_are_sorted_by_what_they_said_and_who_said_nothing_is_last(
 
 
 @pytest.mark.slow
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "query",
     [

@@ -370,6 +370,7 @@ def test_a_log_that_a_reader_holds_is_not_taken_for_erased(bench, sold, monkeypa
 
 @pytest.mark.parametrize("is_moved", [False, True])
 @pytest.mark.slow
+@pytest.mark.variations
 def test_a_stopped_job_in_the_shared_store_loses_it_everywhere(any_bench, monkeypatch, is_moved):
     monkeypatch.setattr(member, "REPORT_SECONDS", 0.0)
     monkeypatch.setattr(handover, "LEASE_SECONDS", 0.0)

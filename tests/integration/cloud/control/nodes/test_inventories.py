@@ -89,6 +89,7 @@ def test_the_cloud_names_only_what_its_export_lacks(tmp_path):
     assert "the cloud lacks absent" in warning
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("lines", "verdict"),
     [

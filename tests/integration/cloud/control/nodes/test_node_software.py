@@ -108,6 +108,7 @@ def test_a_nodes_codes_count_and_its_wording_does_not(bench):
     assert bench.plane.live.node("car").state.reasons == {"rule": ("Vehicle.Speed < 1", "52")}
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("labels", [{"a b": "x"}, {"": "x"}, {"a": "x\ny"}, {"a": "x" * 129}])
 def test_a_job_cannot_ask_for_a_label_that_no_node_can_have_but_a_stored_one_opens(bench, labels):
     client, path = bench.client(), "/api/v1/jobs"

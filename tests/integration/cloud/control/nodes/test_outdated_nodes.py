@@ -46,6 +46,7 @@ def alerts_about(client, name):
     return [each for each in items if name in each["text"].replace(".", " ").split()]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("upgraded", [SUPPORTED, "own/0.1.0", ""])
 def test_an_outdated_vehicle_gets_its_assignment_only_after_its_upgrade(bench, client, upgraded):
     sent, plane = [], bench.plane
@@ -68,6 +69,7 @@ def test_an_outdated_vehicle_gets_its_assignment_only_after_its_upgrade(bench, c
     assert not alerts_about(client, "old")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["online", "parked", "unheard since a restart", "in a depot"])
 def test_list_console_and_one_alert_name_it_with_the_remedy(bench, client, node_list, place):
     assert REMEDY not in node_list()

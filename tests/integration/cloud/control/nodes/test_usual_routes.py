@@ -92,6 +92,7 @@ LEAVES = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("how", LEAVES)
 def test_the_next_shard_can_have_a_car_suspended_once_its_first_one_has_left(fleet, how):
     fleet.join(FIRST, SECOND, THIRD)
@@ -128,6 +129,7 @@ def test_a_suspended_car_is_readmitted_through_its_next_shard(fleet):
     assert not fleet.job.on_nodes.watch.suspended
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["revoke", "decommission"])
 def test_the_cars_of_an_expelled_gateway_stay_with_their_next_one_over_a_restart(fleet, action):
     fleet.add_gateways("old", "new", "rogue")
@@ -148,6 +150,7 @@ def test_a_depot_takes_over_only_from_one_that_was_removed(fleet):
     assert fleet.is_suspended_by(gateway(FIRST))
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("rogue", ["roadside", gateway("s9"), f"{SECOND}_other", gateway(THIRD)])
 def test_a_drain_gives_other_gateways_and_shards_nothing(fleet, rogue):
     fleet.add_gateways("roadside", gateway("s9"), f"{SECOND}_other")

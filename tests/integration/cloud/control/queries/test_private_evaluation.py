@@ -276,6 +276,7 @@ def test_the_command_previews_asks_and_prints_the_result(fleet, run):
     ],
 )
 @pytest.mark.slow
+@pytest.mark.variations
 def test_job_create_says_if_the_job_would_end_without_a_metric(fleet, options, privacy, warning):
     said = [
         each for each in fleet.create(privacy, **options).json()["warnings"] if "evaluat" in each

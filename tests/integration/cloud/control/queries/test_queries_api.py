@@ -261,6 +261,7 @@ def test_a_swamped_question_is_previewed_as_such_and_may_still_be_asked(fleet):
     assert fleet.ask(epsilon=0.5)["state"] == "planning"
 
 
+@pytest.mark.slow
 def test_three_vehicles_answer_about_a_file_for_each_trip(fleet):
     for node in ("car-21", "car-22", "car-23"):
         settings = fleet.settings[node].model_copy(update={"statistics_files": ("*.csv",)})

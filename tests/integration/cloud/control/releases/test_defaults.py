@@ -53,6 +53,7 @@ def grow(bench, client, num):
     enrol(bench, client, [f"van-{i}" for i in range(num)], labels={"region": "south"})
 
 
+@pytest.mark.slow
 def test_the_command_signs_and_shows_a_rule_on_the_reported_metric(release, run, client):
     release(metrics={"mae": 0.2})
     ran = run("release create fleet --version 7")
@@ -62,6 +63,7 @@ def test_the_command_signs_and_shows_a_rule_on_the_reported_metric(release, run,
     assert (json.loads(made["manifest"])["watch"], made["shares"]) == (DEFAULT, [1.0])
 
 
+@pytest.mark.slow
 def test_without_reports_a_plain_line_says_that_nothing_watches(release, run):
     release()
     ran = run("release create fleet --version 7")
@@ -69,6 +71,7 @@ def test_without_reports_a_plain_line_says_that_nothing_watches(release, run):
     assert ran.out.count("nothing watches this release") == 1
 
 
+@pytest.mark.slow
 def test_a_large_fleet_is_staged_by_its_present_size(bench, client, release):
     grow(bench, client, 20)
     assert release(metrics={"mae": 0.2})["shares"] == [1.0]
@@ -78,6 +81,7 @@ def test_a_large_fleet_is_staged_by_its_present_size(bench, client, release):
     assert create(client, version=7)["shares"] == [0.25, 1.0]
 
 
+@pytest.mark.slow
 def test_chosen_terms_are_inherited_until_one_release_turns_them_off(release):
     mae, chosen = {"mae": 0.2}, (OWN, 7, [0.3, 1.0], 2)
     assert terms(release(f"--watch '{OWN}' --reports 7 --share 30% --vehicles 2", mae)) == chosen
@@ -86,24 +90,28 @@ def test_chosen_terms_are_inherited_until_one_release_turns_them_off(release):
     assert terms(release("", mae)) == (DEFAULT, 20, [1.0], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("watch", ["none", ""])
 def test_the_api_turns_the_rule_off_only_if_asked(release, client, watch):
     release(metrics={"mae": 0.2})
     assert create(client, version=7, watch=watch)["watch"] == ""
 
 
+@pytest.mark.slow
 def test_a_rule_for_other_vehicles_is_not_inherited(bench, client, release):
     grow(bench, client, 2)
     release(f"--watch '{OWN}' --to label:region=south", {"mae": 0.2})
     assert release("--to label:region=north")["watch"] == DEFAULT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("watch", ["rmse <= 1 for 1h", "disagreement <= 0.1 for 10m"])
 def test_a_rule_on_a_metric_that_nobody_reports_is_replaced(release, watch):
     release(f"--watch '{watch}'", {"mae": 0.2})
     assert release()["watch"] == DEFAULT
 
 
+@pytest.mark.slow
 def test_a_metric_whose_reports_have_ended_is_not_watched(bench, release):
     ended_at = bench.plane.now().timestamp() - LONG_AGO
     stopped = {"recent": Window(1, 0.3, 0.0, 1.0).to_bytes(), "recent_at": ended_at}
@@ -111,6 +119,7 @@ def test_a_metric_whose_reports_have_ended_is_not_watched(bench, release):
     assert release()["watch"] == DEFAULT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_in_use", "watch"), [(True, ""), (False, OWN)])
 def test_an_application_that_has_fallen_silent_differs_from_a_parked_one(
     bench, release, is_in_use, watch
@@ -126,6 +135,7 @@ def roll_back(run, name):
     assert run(f"release rollback {name} worse").code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flags", "watch"), [("", DEFAULT), (f"--watch '{OWN}'", OWN)])
 @pytest.mark.parametrize("has_returned", [False, True])
 def test_the_release_after_a_late_rollback_is_watched_and_staged(
@@ -147,6 +157,7 @@ def test_the_release_after_a_late_rollback_is_watched_and_staged(
     assert terms(release()) == (watch, 20, [0.5, 1.0], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sound", "factor"), [({"accuracy": 0.9}, 0.95556), ({}, 0.73333)])
 def test_a_rolled_back_score_sets_the_limit_only_without_a_sound_one(
     bench, release, run, sound, factor
@@ -159,6 +170,7 @@ def test_a_rolled_back_score_sets_the_limit_only_without_a_sound_one(
     assert release()["watch"] == f"accuracy >= {factor} * current for 3h"
 
 
+@pytest.mark.slow
 def test_the_command_signs_a_default_rule_in_the_jobs_declared_direction(release, monkeypatch):
     monkeypatch.setattr(JobResults, "headline", lambda _: Headline("loss", "max"))
     release(metrics={"loss": -0.2})
@@ -166,12 +178,14 @@ def test_the_command_signs_a_default_rule_in_the_jobs_declared_direction(release
     assert (made["watch"], made["publisher"]) == ("loss >= 0.6 * current for 3h", "anna")
 
 
+@pytest.mark.slow
 def test_pinned_vehicles_keep_their_rule_and_get_no_stage(bench, client, release):
     grow(bench, client, 20)
     release(f"--watch '{OWN}'", state="undisclosed", is_good=None)
     assert terms(release()) == (OWN, 20, [1.0], 1)
 
 
+@pytest.mark.slow
 def test_an_unknown_direction_is_refused_with_the_remedy(release, run, client):
     release(metrics={"wobble": 0.2})
     ran = run("release create fleet --version 7")
@@ -181,6 +195,7 @@ def test_an_unknown_direction_is_refused_with_the_remedy(release, run, client):
     assert release()["watch"].startswith("wobble <=")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", ["", "--share 100%"])
 def test_a_shadow_and_its_promotion_get_the_defaults(bench, client, release, run, flags):
     grow(bench, client, 20)
@@ -190,6 +205,7 @@ def test_a_shadow_and_its_promotion_get_the_defaults(bench, client, release, run
     assert (made["shares"], made["num_vehicles"]) == ([0.5, 1.0], 15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("watch", "reports"),
     [
@@ -232,6 +248,7 @@ def compare(cloud, cars, ratio):
     return cloud.show(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ratio", "state"), [(1.05, "complete"), (1.2, "taken_back")])
 def test_a_few_reporting_vehicles_decide_and_their_pairs_meet_the_narrow_limit(bench, ratio, state):
     cloud, offered = with_defaults(bench, reporting=4)
@@ -248,6 +265,7 @@ def test_two_failures_among_six_reporting_vehicles_roll_nothing_back(bench, num_
     assert compare(cloud, range(num_failing, 6), 1.0)["state"] == state
 
 
+@pytest.mark.slow
 def test_a_default_stage_waits_three_days_for_vehicles_without_news(bench):
     cloud, offered = with_defaults(bench, reporting=30)
     assert (len(offered), compare(cloud, offered[:4], 1.0)["stage"]) == (15, 0)

@@ -46,6 +46,7 @@ def cloud(bench, client, monkeypatch):  # noqa: F811
     return SimpleNamespace(export=export)
 
 
+@pytest.mark.slow
 def test_an_export_that_kills_its_control_plane_twice_fails_its_release(cloud):
     assert [cloud.export(Killed())["state"] for _ in range(2)] == ["exporting"] * 2
     shown = cloud.export(Killed())

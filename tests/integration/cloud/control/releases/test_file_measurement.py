@@ -169,6 +169,7 @@ def test_the_cloud_measures_on_its_own_data(bench, run, monkeypatch, request):
     assert manifest["metrics"]["mae"] == pytest.approx(0.3 * np.sqrt(2 / np.pi), rel=0.1)
 
 
+@pytest.mark.slow
 def test_an_unmeasured_file_is_refused_and_does_not_block_the_next_release(bench, run, doubted):
     del doubted
     ran = run("release create fleet --if-better 0%")
@@ -184,6 +185,7 @@ def test_an_unmeasured_file_is_refused_and_does_not_block_the_next_release(bench
     assert (stated[0]["basis"], stated[1]["groups"], stated[1]["evaluation"]) == ({}, {}, None)
 
 
+@pytest.mark.slow
 def test_waived_metrics_do_not_clear_an_unmeasured_file(bench, run, doubted):
     del doubted
     assert "file_unmeasured" in run("release create fleet --without-metrics").err
@@ -226,6 +228,7 @@ def claim(monkeypatch, **fields):
     monkeypatch.setattr(release_files, "_restated", restated)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("flags", "fields", "found"),
     [
@@ -252,6 +255,7 @@ def test_a_sample_that_goes_unused_is_named(run, monkeypatch, tmp_path):
     assert (ran.code, "--sample is not used, because the cloud says" in ran.err) == (0, True)
 
 
+@pytest.mark.slow
 def test_only_the_promotion_of_an_unmeasured_shadow_needs_release_metrics(bench, run, doubted):
     run("release create fleet --accept file_unmeasured")
     doubted[1].set_state("fleet-1", "complete")
@@ -264,6 +268,7 @@ def test_only_the_promotion_of_an_unmeasured_shadow_needs_release_metrics(bench,
     assert shown(bench, "fleet-2")["state"] == "shadow"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", ["", "--without-metrics"])
 def test_an_unmeasured_shadow_is_not_promoted_before_a_comparison(bench, run, doubted, flags):
     run("release create fleet --accept file_unmeasured")

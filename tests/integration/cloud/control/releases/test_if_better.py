@@ -37,6 +37,7 @@ def attempt(rounds, **more):
     return answer.json()["origin"]["improvement"] if answer.is_success else code(answer)
 
 
+@pytest.mark.slow
 def test_a_timer_releases_each_real_improvement_once(rounds):
     assert attempt(rounds) == "version 7 replaces no other released model"
     assert attempt(rounds) == "release_under_way"
@@ -55,6 +56,7 @@ def test_a_timer_releases_each_real_improvement_once(rounds):
     assert len(rounds.bench.client().get(PATH).json()["items"]) == 2
 
 
+@pytest.mark.slow
 def test_one_broken_sensor_neither_forces_nor_blocks_a_release(rounds):
     rounds.release()
     rounds.play(9, {9: [1.0, 1.0, 1.0, 5.0], 7: [1.0, 1.0, 1.0, 9000.0]})
@@ -76,6 +78,7 @@ def test_a_release_for_a_label_is_judged_by_the_vehicles_that_have_it(rounds):
     assert attempt(rounds, labels={"region": "north"}) == "already_released"
 
 
+@pytest.mark.slow
 def test_a_missing_or_old_comparison_releases_nothing(rounds):
     rounds.release()
     rounds.play(9, {9: [0.1] * 4})
@@ -123,6 +126,7 @@ def test_a_version_that_was_taken_back_is_released_only_by_its_number(rounds):
     assert named["warnings"][0] == "version 7 was rolled back as fleet-1 (a test says so)"
 
 
+@pytest.mark.slow
 def test_a_timer_stops_after_two_take_backs_in_a_row(rounds):
     rounds.release()
     for version in (9, 10):

@@ -50,6 +50,7 @@ class Fleet(Cloud):
         return [whole_number(car.folder) for car in self.cars.values()]
 
 
+@pytest.mark.slow
 def test_a_stage_finds_the_updated_cars_and_a_complete_release_counts_the_others(bench, run):
     fleet = Fleet(bench, 6)
     fleet.update(slice(5), OLD)
@@ -73,6 +74,7 @@ def test_a_stage_finds_the_updated_cars_and_a_complete_release_counts_the_others
     assert (fleet.show(2)["unfit"], fleet.alerts()) == (0, {})
 
 
+@pytest.mark.slow
 def test_applications_that_are_all_updated_at_once_still_get_it_in_stages(bench):
     fleet = Fleet(bench, 8)
     fleet.update(slice(8), OLD)
@@ -86,6 +88,7 @@ def test_applications_that_are_all_updated_at_once_still_get_it_in_stages(bench)
     assert fleet.show(2)["state"] == "complete"
 
 
+@pytest.mark.slow
 def test_the_cloud_keeps_and_offers_a_model_for_an_old_application(bench):
     fleet = Fleet(bench, 2)
     for _ in range(KEPT + 1):
@@ -97,6 +100,7 @@ def test_the_cloud_keeps_and_offers_a_model_for_an_old_application(bench):
     assert bench.plane.database.find(Release, "slope-2").tally is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [0.1, float("nan")])
 def test_a_retry_gives_the_cars_that_rolled_back_one_more_trial(bench, run, error):
     fleet = Fleet(bench, 5)
@@ -123,6 +127,7 @@ def test_a_retry_gives_the_cars_that_rolled_back_one_more_trial(bench, run, erro
     assert code(retry(8)) == "release_not_offered"
 
 
+@pytest.mark.slow
 def test_a_retry_does_not_hide_a_later_failure_of_another_car(bench):
     fleet = Fleet(bench, 10)
     fleet.release(interface=NEW, share=1)

@@ -59,6 +59,7 @@ def test_a_group_has_the_metric_of_its_pooled_frames_and_worst_judges_that(fleet
     assert attempt(rounds, worst=f"{name} >= {min(pooled) - 0.01} by region") == "released"
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("labels", [{}, {"region": "north"}, {"region": "south"}], ids=str)
 def test_only_a_better_model_succeeds_the_released_one(fleet, labels):
     rounds, _, model = fleet

@@ -113,6 +113,7 @@ def test_a_decay_gives_a_resting_job_its_cars_back_and_reaches_its_aggregator(cl
     assert review() == (None, int(plane.now().timestamp()))
 
 
+@pytest.mark.slow
 def test_silence_clears_no_alert_and_a_complete_successor_does(cloud):
     report(cloud, 1, 0.3, 0.3, 0.3)
     cloud.bench.clock.move(days=8)
@@ -162,6 +163,7 @@ def run_command(cloud, monkeypatch, capsys, name, *arguments):
     return capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_the_history_is_bounded_and_keeps_both_ends(cloud, monkeypatch):
     monkeypatch.setattr(production_error, "SAMPLES_MAX", 8)
     for day in range(12):
@@ -271,6 +273,7 @@ def test_a_kept_release_does_not_read_the_fleet_in_each_round(cloud, monkeypatch
     cloud.rollouts.advance()
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("num_early", "num_late"), [(1, 1), (2, 3)])
 @pytest.mark.parametrize(("error", "state"), [(0.4, "complete"), (0.1, "taken_back")])
 def test_a_decay_before_the_rollout_ends_leaves_a_fleet_its_only_model(
@@ -319,6 +322,7 @@ def test_a_new_window_is_stored_however_soon_it_follows_other_figures(cloud):
     assert cloud.show(1, "/vehicles")["items"][0]["recent"]["value"] == 0.15
 
 
+@pytest.mark.slow
 def test_a_median_above_the_limit_is_not_said_to_meet_it(cloud):
     assert production_text.summary(
         parse(FieldStatus, report(cloud, 1, 0.19, 0.19, 0.25, 0.25))

@@ -49,6 +49,7 @@ def test_an_untrained_best_version_must_be_named(rounds, run):
     assert run("release create fleet --version 0").code == 0
 
 
+@pytest.mark.slow
 def test_all_refusals_are_named_at_once_and_each_must_be_accepted(released, run):
     released.play(7, {9: TWOS, 7: ONES})
     line = "release create fleet --version 9 --watch 'accuracy <= 0.9 for 1h'"
@@ -70,6 +71,7 @@ def test_waiving_the_metrics_does_not_accept_a_worse_version(released):
     assert attempt(released, version=9, without_metrics=True) == "version_worse"
 
 
+@pytest.mark.slow
 def test_a_worse_group_refuses_the_release_only_for_its_vehicles(released, run):
     released.play(9, {9: [0.5] * 4 + [3.0] * 4, 7: ONES})
     said = run("release create fleet").err
@@ -89,6 +91,7 @@ def test_after_a_drift_both_models_are_judged_on_the_new_data(released):
     assert attempt(released) == "created"
 
 
+@pytest.mark.slow
 def test_a_figure_from_before_a_possible_drift_refuses_nothing(released):
     released.bench.clock.move(days=30)
     other_job(released.bench).play(4, {4: [5.0] * 8})
@@ -97,6 +100,7 @@ def test_a_figure_from_before_a_possible_drift_refuses_nothing(released):
     assert answer.is_success
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_deleted", [False, True])
 def test_another_jobs_model_is_compared_on_data_that_is_alike(released, is_deleted):
     (second := other_job(released.bench)).play(4, {4: TWOS})
@@ -106,6 +110,7 @@ def test_another_jobs_model_is_compared_on_data_that_is_alike(released, is_delet
     assert attempt(second, model="fleet", other_interface=True) == "created"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("error", "outcome"), [(2.0, "created"), (10.0, "version_worse")])
 def test_a_version_that_was_measured_long_ago_is_refused_only_if_it_is_far_worse(
     rounds, error, outcome
@@ -117,6 +122,7 @@ def test_a_version_that_was_measured_long_ago_is_refused_only_if_it_is_far_worse
     assert attempt(rounds, version=3) == outcome
 
 
+@pytest.mark.slow
 def test_each_warning_is_printed_once(rounds, run):
     rounds.play(7, {7: ONES})
     ran = run("release create fleet --vehicles 9")

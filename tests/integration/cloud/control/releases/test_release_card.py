@@ -66,6 +66,7 @@ def test_a_forgotten_vehicle_leaves_a_card_that_still_verifies(bench, card):
     assert (len(made["signed"]["contributors"]), made["signed"]["num_erased"]) == (299, 1)
 
 
+@pytest.mark.slow
 def test_a_changed_fact_or_manifest_and_another_fleets_key_are_refused(client, card):
     proof, release = card()["proof"], parse(ReleaseStory, client.get(f"{PATH}/fleet-1").json())
     forged = [each.replace("car-0", "car-1") for each in proof["facts"]]

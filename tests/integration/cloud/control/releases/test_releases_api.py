@@ -132,6 +132,7 @@ def test_where_two_must_agree_nobody_releases_alone(bench: Bench, client: TestCl
     assert (shown["state"], shown["approved_by"]) == ("rolling_out", "a-releaser")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("weights_only")
 def test_a_second_person_approves_a_release_in_the_console(
     bench: Bench, client: TestClient
@@ -216,6 +217,7 @@ def higher_r2_is_better(bench, client):  # noqa: ARG001  # the client creates th
     note_text(bench.directory / "jobs" / "fleet", HEADLINE_NOTE, headline)
 
 
+@pytest.mark.variations
 @pytest.mark.usefixtures("higher_r2_is_better")
 @pytest.mark.parametrize(
     ("rule", "is_reversed"),

@@ -51,6 +51,7 @@ def test_the_database_counts_how_far_a_release_has_come(any_bench):
     assert (own["name"], own["state"]) == ("slope-1", "in_use")
 
 
+@pytest.mark.slow
 def test_verdicts_count_after_completion(cloud):
     for number in (1, 2):
         cloud.release()
@@ -62,6 +63,7 @@ def test_verdicts_count_after_completion(cloud):
     assert "2 of 5 vehicles failed its rule" in cloud.alerts()["release_taken_back"]
 
 
+@pytest.mark.slow
 def test_a_complete_successor_ends_the_alert_of_a_take_back(cloud):
     cloud.release()
     cloud.say(1, 0, 1, is_good=False)
@@ -106,6 +108,7 @@ def test_a_vehicle_that_finds_a_release_worse_is_offered_the_one_before(cloud):
     [(5, 0, "complete"), (4, 1, "complete"), (4, 0, "rolling_out"), (0, 4, "taken_back")],
 )
 @pytest.mark.slow
+@pytest.mark.variations
 def test_a_stage_waits_for_no_more_vehicles_than_there_are(cloud, good, worse, state):
     cloud.release(vehicles=20)
     assert "it is for 5 vehicles" in cloud.show(1)["warnings"][0]
@@ -128,6 +131,7 @@ def test_a_rollout_is_stalled_after_a_day_without_progress(cloud):
     assert "4 not reporting yet, 1 in use (car-0: 2 of 20" in cloud.alerts()["release_stalled"]
 
 
+@pytest.mark.variations
 def test_a_rollout_that_cannot_end_is_stalled_at_once(cloud):
     cloud.release()
     cloud.say(1, 0, 1, 2, why=SILENT)

@@ -58,6 +58,7 @@ def fleet(bench, client, run):
     return made
 
 
+@pytest.mark.slow
 def test_a_first_release_completes_but_is_shown_as_unchecked(fleet, run):
     assert "10 of its 10 vehicles reported no mae under an earlier release" in fleet.said
     shown = fleet.show(1)
@@ -67,6 +68,7 @@ def test_a_first_release_completes_but_is_shown_as_unchecked(fleet, run):
     assert "unchecked" not in run(f"release create fleet {RULE}").err
 
 
+@pytest.mark.slow
 def test_unchecked_vehicles_neither_end_a_stage_nor_outvote_failures(fleet, run):
     run(f"release create fleet {RULE}")
     fleet.say(2, CARS[:8], why=f"mae is 9; {UNCHECKED}")
@@ -76,6 +78,7 @@ def test_unchecked_vehicles_neither_end_a_stage_nor_outvote_failures(fleet, run)
     assert (fleet.show(2)["state"], fleet.show(2)["unchecked"]) == ("taken_back", 8)
 
 
+@pytest.mark.slow
 def test_a_shadow_is_compared_by_label_and_kept_until_each_cars_stage(fleet, run):
     enrol(fleet.bench, fleet.client, ["van-0", "van-1"], labels={"region": "south"})
     assert "no vehicle has compared it yet" in run(f"release create fleet --shadow {RULE}").out
@@ -102,6 +105,7 @@ def test_a_shadow_is_compared_by_label_and_kept_until_each_cars_stage(fleet, run
     assert run("release promote fleet-2").code == 11
 
 
+@pytest.mark.slow
 def test_the_commands_and_the_card_show_a_canarys_comparison(fleet, run, tmp_path, monkeypatch):
     run(f"release create fleet {RULE}")
     for cars, value in ((CARS[:1], 1.2), (CARS[1:], 0.9)):
@@ -117,6 +121,7 @@ def test_the_commands_and_the_card_show_a_canarys_comparison(fleet, run, tmp_pat
     assert "| As a canary | mae ratio 0.900" in (tmp_path / "fleet-2.md").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "refusal", "finding"),
     [
@@ -138,6 +143,7 @@ def test_a_bad_shadow_is_promoted_only_if_that_is_accepted(
     assert "car-" not in json.dumps(card["records"]["accepted"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "active", "is_refused"),
     [(2.0, 1.0, True), (1.1, 1.0, False), (2000.0, 1000.0, False)],
@@ -156,6 +162,7 @@ def test_a_shadow_is_refused_for_a_group_only_if_that_is_clear(
     assert ("shadow_worse: the shadow fleet-2 is worse where region=south" in ran.err) == is_refused
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("value", "is_refused"), [(None, True), (1.0, False)])
 def test_a_worse_version_may_be_a_shadow_and_is_promoted_once_vehicles_find_it_good(
     fleet, run, value, is_refused
@@ -172,6 +179,7 @@ def test_a_worse_version_may_be_a_shadow_and_is_promoted_once_vehicles_find_it_g
     assert (ran.code, "--accept version_worse" in ran.err) == (11 * is_refused, is_refused)
 
 
+@pytest.mark.slow
 def test_a_shadow_that_is_taken_back_leaves_the_active_release_alone(fleet, run):
     run(f"release create fleet --shadow {RULE}")
     fleet.compare(CARS[:3], float("nan"))
@@ -189,6 +197,7 @@ def test_a_shadow_needs_a_release_to_run_beside(client):
     assert code(client.post(PATH, json={"job": "fleet", "shadow": True})) == "nothing_to_shadow"
 
 
+@pytest.mark.slow
 def test_a_promotion_needs_its_own_signature_and_its_own_approval(fleet):
     client, other, path = fleet.client, fleet.bench.client("releaser"), f"{PATH}/fleet-2"
     fleet.bench.plane.needs_second_approval = True

@@ -71,6 +71,7 @@ def fleet(bench):
     return Fleet(bench)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("verdict", "outcome"), [("good", "complete"), ("bad", "taken_back")])
 @pytest.mark.parametrize("usual", [DIRECT, "depot"])
 def test_an_unsigned_verdict_counts_only_by_its_usual_route(fleet, usual, verdict, outcome):

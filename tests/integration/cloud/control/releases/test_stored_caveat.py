@@ -56,6 +56,7 @@ def hide_caveat(bench, name):
         release.origin = release.origin.changed(caveat="", export_caveat="")
 
 
+@pytest.mark.slow
 def test_a_verified_release_has_no_word_of_it(bench, run, found, tmp_path):
     found.clear()
     commands = "create fleet", "show fleet-1", "list", f"card fleet-1 --directory {tmp_path}"
@@ -65,6 +66,7 @@ def test_a_verified_release_has_no_word_of_it(bench, run, found, tmp_path):
     assert not any(each in said for each in ("not verified", "Caveat", "before the export"))
 
 
+@pytest.mark.slow
 def test_signing_and_promoting_print_the_caveat_of_the_signed_bytes(bench, run, rounds):
     create(bench.client())
     release_files.export_next(bench.plane)
@@ -86,6 +88,7 @@ def test_creating_prints_the_caveat_of_the_signed_bytes(bench, run, monkeypatch)
     assert f"warning: {CAVEAT}\nsigning fleet-1" in run("release create fleet").err
 
 
+@pytest.mark.slow
 def test_each_command_that_shows_the_release_has_it(run, tmp_path):
     run("release create fleet")
     lines = run("release show fleet-1").out.splitlines()
@@ -114,6 +117,7 @@ def test_the_console_has_it_beside_the_state_and_the_metrics(bench, run):
     visit(bench, overview.SCREEN, read_overview)
 
 
+@pytest.mark.slow
 def test_if_better_says_that_its_rival_was_judged_before_its_export(run, rounds, found):
     assert run("release create fleet --if-better 3%").code == 0
     rounds.set_state("fleet-1", "complete")

@@ -73,6 +73,7 @@ def jobs(bench, run):
     return Jobs(bench, run)
 
 
+@pytest.mark.slow
 def test_vehicles_get_it_as_the_next_release_with_a_delta_and_a_way_back(jobs):
     jobs.release("fleet")
     second = jobs.second()
@@ -92,6 +93,7 @@ def test_vehicles_get_it_as_the_next_release_with_a_delta_and_a_way_back(jobs):
     assert "which the job next has trained" in jobs.run(f"release create fleet {worse}").err
 
 
+@pytest.mark.slow
 def test_if_better_compares_with_the_other_jobs_figure_only_on_the_same_data(jobs):
     jobs.release("fleet")
     second = jobs.second()
@@ -105,6 +107,7 @@ def test_if_better_compares_with_the_other_jobs_figure_only_on_the_same_data(job
     assert "Released, because" in jobs.run("release create next --as fleet --if-better 50%").out
 
 
+@pytest.mark.slow
 def test_a_warm_start_suggests_the_name_and_its_version_0_stands_for_the_release(jobs):
     second = jobs.second(jobs.weights_of(jobs.release("fleet")))
     assert "--as fleet" in jobs.warnings[0]
@@ -116,6 +119,7 @@ def test_a_warm_start_suggests_the_name_and_its_version_0_stands_for_the_release
     assert made["release"]["origin"]["parent"] == "fleet-1"
 
 
+@pytest.mark.slow
 def test_a_warm_start_that_new_code_has_spoiled_is_no_excuse(jobs):
     second = jobs.second(jobs.weights_of(jobs.release("fleet")))
     second.play(5, {5: [3.0] * 4, 0: [9.0] * 4})
@@ -128,6 +132,7 @@ def test_some_of_a_releases_tensors_do_not_stand_for_it(jobs):
     assert (len(jobs.warnings), jobs.in_use("next")) == (1, ())
 
 
+@pytest.mark.slow
 def test_a_damaged_release_keeps_no_job_from_being_created(jobs, monkeypatch):
     made = jobs.release("fleet")
     weights, files = jobs.weights_of(made), type(jobs.bench.plane.files)
@@ -142,6 +147,7 @@ def test_a_damaged_release_keeps_no_job_from_being_created(jobs, monkeypatch):
     assert jobs.warnings == []
 
 
+@pytest.mark.slow
 def test_a_discarded_shadow_leaves_the_job_its_own_name(jobs):
     jobs.release("fleet")
     jobs.second().play(7, {7: ONES})
@@ -150,6 +156,7 @@ def test_a_discarded_shadow_leaves_the_job_its_own_name(jobs):
     assert jobs.release("next --version 7")["name"] == "next-1"
 
 
+@pytest.mark.slow
 def test_other_weights_have_no_parent_and_a_new_head_has_one(jobs):
     weights = jobs.weights_of(jobs.release("fleet"))
     name = min(weights)
@@ -163,6 +170,7 @@ def test_other_weights_have_no_parent_and_a_new_head_has_one(jobs):
     assert "--as fleet" in jobs.run("release create next").err
 
 
+@pytest.mark.slow
 def test_another_interface_is_refused_by_name_unless_the_user_insists(jobs, monkeypatch):
     def exports(rows, outputs=1):
         def export(_code, scratch, *_, on_input, **__):
@@ -204,6 +212,7 @@ def test_a_group_that_gets_worse_is_named_and_can_block_the_release(jobs):
     assert made["worse_groups"] == ["region=south"]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("is_rolled_back", [False, True])
 @pytest.mark.parametrize("answer", [None, "y\n"])
 def test_the_only_copy_of_a_trained_model_is_deleted_only_with_consent(
@@ -222,6 +231,7 @@ def test_the_only_copy_of_a_trained_model_is_deleted_only_with_consent(
     assert jobs.client.get("/api/v1/jobs/fleet").status_code == 404
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("answer", "is_deleted"), [("n\n", False), ("y\n", True), (None, True)])
 def test_deleting_a_job_whose_release_is_in_use_asks_in_a_terminal(
     jobs, monkeypatch, answer, is_deleted

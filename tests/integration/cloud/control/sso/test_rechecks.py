@@ -16,6 +16,7 @@ from tests.support.servers.oidc import SECRET
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("removal", ["remove_account", "set_account", "omit_groups"])
 def test_removal_at_the_provider_ends_sessions_and_tokens_for_good(any_bench, provider, removal):
     company = Company(any_bench, provider)

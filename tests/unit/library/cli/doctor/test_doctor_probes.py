@@ -139,6 +139,7 @@ def test_a_vehicle_that_has_yet_to_record_is_sound(tmp_path: Path) -> None:
     assert (found.status, "has recorded" in found.advice) == (CheckStatus.WARNING, True)
 
 
+@pytest.mark.slow
 @needs_sandbox
 def test_a_packaged_task_is_verified_and_trained_in_the_sandbox(tmp_path: Path) -> None:
     made = assigned(tmp_path)

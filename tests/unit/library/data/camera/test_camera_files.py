@@ -57,6 +57,7 @@ def test_any_kind_of_pixel_gives_the_same_rgb_image(drive, mode):
     np.testing.assert_array_equal(other, clean)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("is_padded", [False, True])
 @pytest.mark.parametrize("kind", ["mkv", "faststart", "frag_keyframe+empty_moov", "mcap"])
 def test_a_truncated_file_keeps_its_complete_frames_and_gives_the_rest_later(

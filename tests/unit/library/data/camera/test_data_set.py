@@ -47,6 +47,7 @@ def test_a_later_start_opens_no_video_until_a_frame_is_used(drive, video, monkey
     assert len(labelled(drive).loader(8, shuffle=True)) == 13
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_each_epoch_has_every_frame_once_in_a_seeded_order(frames, num_workers):
     context = "fork" if num_workers else None

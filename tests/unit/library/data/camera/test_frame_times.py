@@ -29,6 +29,7 @@ NAMES = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("first", "step"), [(7_654_321, 66_700_013), (0, 125_000_000), (12_345_671, 10**8)]
 )

@@ -40,6 +40,7 @@ def test_each_dated_frame_gets_the_sample_of_its_own_drive(tmp_path, suffix):
     assert frames.labels[:, 0].tolist() == all_shown(frames) == [100, 1350, 20_350, 21_600]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("second", [20_005, 20_045, 20_095])
 def test_a_header_may_have_less_than_100_milliseconds(tmp_path, suffix, second):
     write_images(tmp_path, [second + 1005])

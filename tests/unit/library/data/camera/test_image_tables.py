@@ -33,6 +33,7 @@ def read(folder, signal="angle", table=None, **arguments):
     return sorted(all_shown(frames)), " ".join(map(str, frames.skipped))
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "cell", ["{}", " images/{}", "./images/{}", "C:\\My car\\IMG\\{}", "/home/pi/tub/images/{}"]
 )

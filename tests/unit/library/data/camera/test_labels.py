@@ -42,6 +42,7 @@ WRITERS = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("times", [STEADY, VARIABLE], ids=["steady", "variable"])
 @pytest.mark.parametrize("kind", WRITERS)
 def test_labels_match_the_time_in_the_pixels_within_one_frame(drive, kind, times):

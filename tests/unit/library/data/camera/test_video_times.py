@@ -77,6 +77,7 @@ def erase(path, start, end):
         file.write(bytes(end - start))
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_frame_has_its_given_time_and_the_pixels_of_sequential_decoding(path):
     assert checked(timed(path)) == list(range(40))
@@ -128,6 +129,7 @@ def test_a_raw_stream_gets_no_guessed_rate(path, time):
         read_frames(path.parent, size=SIZE, time_of=lambda each: time if each == path else None)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_truncated_video_is_matched_from_its_start(path):
     path.write_bytes(path.read_bytes()[: sum(spans(path)[26]) // 2])

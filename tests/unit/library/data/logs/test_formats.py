@@ -190,6 +190,7 @@ def test_json_fields_may_come_late_and_bad_ones_are_counted(tmp_path):
     assert (log.skipped_rows, log.skipped_cells) == (1, 1)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("padding", [0, 4096])
 @pytest.mark.parametrize("compression", [None, *CompressionType])
 def test_an_mcap_log_cut_anywhere_gives_its_complete_messages(tmp_path, compression, padding):

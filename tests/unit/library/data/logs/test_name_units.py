@@ -53,6 +53,7 @@ CONVERTED = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("request_", "names"), CONVERTED.items(), ids=CONVERTED.values())
 def test_another_unit_of_the_requested_quantity_is_converted(tmp_path, request_, names):
     (unit, right), names = request_, names.split("|")

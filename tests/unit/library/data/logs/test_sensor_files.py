@@ -27,6 +27,7 @@ def means(folder, name, **options):
     return [round(float(t[name].mean())) for t in read_trips(folder, [name], rate=5, **options)]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("start", [0, 5000, JUNE + 0.998])
 @pytest.mark.parametrize(
     ("pattern", "one", "two", "column"),

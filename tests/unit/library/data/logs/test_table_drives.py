@@ -13,6 +13,7 @@ def keys(path, **options):
     return {trip.key for trip in read_trips(path, ["x"], rate=2, **options)}
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("name", "cell"),
     [
@@ -55,6 +56,7 @@ def blocks(labels, start, name=""):
     return [f"{start + n},{each},{name}{k + n / 64}" for k, each in enumerate(labels) for n in ROWS]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("rest", "name"), [("x", ""), ("name,value", "x,")])
 @pytest.mark.parametrize(
     ("column", "labels", "start"),

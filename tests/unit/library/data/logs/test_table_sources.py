@@ -22,6 +22,7 @@ LAYOUTS = pytest.mark.parametrize(("rest", "name"), [("Temp", ""), ("signal,valu
 LABELS = pytest.mark.parametrize("labels", [("Motor", "Battery"), (1, 2)])
 
 
+@pytest.mark.variations
 @LAYOUTS
 @LABELS
 @pytest.mark.parametrize("column", ["message", "Bus", "ECU", "source"])
@@ -33,6 +34,7 @@ def test_a_message_or_a_bus_becomes_a_part_of_the_name(table, column, labels, re
         values(path)
 
 
+@pytest.mark.variations
 @LAYOUTS
 @pytest.mark.parametrize(
     ("column", "labels"),
@@ -59,6 +61,7 @@ def test_consecutive_trips_are_cut_and_keep_their_names_and_key(table):
     assert {trip.key for trip in read_trips(path, ["Temp"], rate=1)} == {str(JUNE)}
 
 
+@pytest.mark.variations
 @LAYOUTS
 @pytest.mark.parametrize(("labels", "delay"), [("ab", 0), ("ab", 0.5), ((1, 2), 0)])
 def test_sources_under_an_unknown_name_are_refused_until_it_is_passed(
@@ -105,6 +108,7 @@ def test_states_counters_and_measurements_are_no_sources(table):
     assert (log.sources, log.warnings) == ({}, ())
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("column", ["Trip", "Device", "Session", "Sensor", "Bus"])
 @pytest.mark.parametrize("states", [(1, 2, 3), ("ready", "busy", "ready")])
 def test_a_state_that_changes_during_a_drive_does_not_divide_it(table, column, states):

@@ -11,6 +11,7 @@ from hetertrain_core.base.errors import LogError, NoDataError, SettingsError
 from tests.support.logs.tables import JUNE, ROWS, refusal, write
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "stamp",
     [

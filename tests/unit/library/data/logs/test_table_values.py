@@ -14,6 +14,7 @@ def column(table, heading, cells):
     return read_log(table(f"time [s];{heading}", rows, dtype={heading: str}))
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("heading", "cells", "unit", "values"),
     [

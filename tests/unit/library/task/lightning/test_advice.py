@@ -96,6 +96,7 @@ class Wear(LightningTask): ...
 """
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("text", REFUSED)
 def test_what_cannot_take_effect_is_refused_by_name(text):
     with pytest.raises(TaskError, match=text):
@@ -152,6 +153,7 @@ def test_a_package_needs_lightning_and_what_data_imports(tmp_path):
     assert needed_libraries({"task.py": file}, "task", "") == ("lightning", "pandas")
 
 
+@pytest.mark.slow
 def test_without_lightning_only_a_subclass_fails_and_names_the_extra():
     done = subprocess.run(
         [sys.executable, "-c", WITHOUT_LIGHTNING], capture_output=True, text=True, check=False

@@ -167,6 +167,7 @@ CASES = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.filterwarnings("error", "ignore:.*pin_memory")
 @pytest.mark.parametrize("name", CASES)
 def test_weights_and_metrics_equal_those_of_lightning(name):
@@ -182,6 +183,7 @@ def test_weights_and_metrics_equal_those_of_lightning(name):
     assert trainer.measure() == pytest.approx(metrics)
 
 
+@pytest.mark.variations
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("name", CASES)
 def test_the_dry_run_warns_of_a_release_only_if_a_hook_scales_the_inputs(name, tmp_path, capsys):
@@ -255,6 +257,7 @@ def test_each_hook_of_a_data_module_runs():
     assert set(calls) == hooks.keys() - outside_fit(hooks)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", REFUSED_HOOKS)
 def test_each_other_hook_is_refused_by_name_unless_it_is_empty_or_ignored(name):
     hook = {name: lambda *_: pytest.fail("it has run")}

@@ -47,6 +47,7 @@ def order(trainer, steps, anchor=None, **fields):
     return carry_out_command(trainer, command, trainer.vector()[0], anchor, skips=True)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("configure", [HALVING, plateau()])
 def test_epochs_and_schedules_continue_over_ignitions_and_synchronisations(configure, tmp_path):
     hooks = {
