@@ -181,7 +181,7 @@ def _seeds(text: str) -> tuple[int, ...]:
 COMMANDS = (
     Command(
         name="bench",
-        help="run a benchmark",
+        help="run a benchmark, which only a checkout can",
         run=run_bench,
         add_arguments=add_bench_arguments,
     ),

@@ -77,7 +77,7 @@ def test_the_sandbox_holds(guest: Guest) -> None:
     # Any skip fails there, so the cases that need a later kernel are left out by name.
     later = " or ".join(f"landlock[{n}] or protection[{n}-" for n in range(LANDLOCK + 1, 7))
     pytest_there = f"pytest -q -p no:cacheprovider -k {shlex.quote(f'not ({later})')}"
-    files = "tests/unit/shared/ota/test_sandbox*.py"
+    files = "tests/unit/library/sandbox/test_sandbox*.py"
     script = f"cd /checkout; STRICT_SKIPS=1 python -m {pytest_there} {files}"
     summary = guest.run(script, "the sandbox's tests").splitlines()[-1]
 

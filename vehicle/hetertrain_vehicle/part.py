@@ -1,6 +1,6 @@
 """The interface of a part, which is one duty of an agent beside training.
 
-``assembly.Parts`` lists the parts. The agent calls a part at three times:
+``assembly.parts`` lists the parts. The agent calls a part at three times:
 
 - when something arrives: ``handle``, ``on_order`` and ``on_signals``;
 - after each event, and by ``wakes_at``: ``tick``;
