@@ -1,4 +1,4 @@
-"""The control plane: who is in the fleet, what it may do, and what it works on; behind one API.
+"""The control plane, which manages the fleet's nodes, users, jobs and releases through one API.
 
 It may import ``text`` and the layers below.
 """

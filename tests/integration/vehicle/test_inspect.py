@@ -314,7 +314,7 @@ def test_a_payload_says_how_long_its_vector_is_and_cannot_say_too_much() -> None
 def test_a_dry_run_shows_the_scores_that_a_quantile_sends(run: Run, tmp_path: Path) -> None:
     task = (
         "--task",
-        "tests.unit.library.metrics.test_pooled_metrics:Detector",
+        "tests.support.tasks.quantile_detector:Detector",
         "--state-directory",
         str(tmp_path),
     )

@@ -26,10 +26,9 @@ from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.link.uplink.evaluation_client import EvaluationClient
 from hetertrain_core.protocol.frames import pack, unpack
 from tests.support.builders import make_state
-from tests.support.tasks.line import INPUTS, Line
+from tests.support.tasks.quantile_detector import Detector, top
 
 SIZES = (20_000, 3000, 400, 30, 1)
-top = partial(metrics.quantile, level=0.99)
 
 
 def results(metric, *columns):
@@ -175,14 +174,6 @@ def test_batches_add_up_to_the_whole_and_their_statistics_stay_bounded():
 def test_a_wrong_use_is_refused_with_its_cause(call, text):
     with pytest.raises(TrainError, match=text):
         call()
-
-
-class Detector(Line):
-    headline_metric = "rmse"
-
-    def evaluate(self, model, _node):
-        outputs = model(INPUTS)
-        return {"rmse": metrics.rmse(outputs, INPUTS), "threshold": top(abs(outputs - INPUTS))}
 
 
 def test_a_task_need_not_count_the_examples_of_pooled_metrics():
