@@ -1,4 +1,4 @@
-"""An installation of 0.9.0 is upgraded, and goes from dynamic security to the ACL file."""
+"""An earlier installation is upgraded, and goes from dynamic security to the ACL file."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from hetertrain_core.protocol import topics
 from hetertrain_core.transport import mqtt
 from tests.support.compat.old_fleet import NODES, TASK_FILE, OldFleet
-from tests.support.compat.releases import extract
+from tests.support.compat.releases import Release
 from tests.support.processes.production import CONFIGURATION, shipped_mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -42,13 +42,13 @@ def upgrade_cloud(fleet: OldFleet, folder: Path) -> None:
     wait_until(lambda: "broker_connected" in fleet.logs("cloud"), "the cloud at its broker")
 
 
-def test_nodes_of_0_9_0_train_on_after_their_cloud_has_switched_to_the_acl_file(
-    tmp_path: Path,
+def test_old_nodes_train_on_after_their_cloud_has_switched_to_the_acl_file(
+    tmp_path: Path, old: Release
 ) -> None:
     fleet, folder = WithDynamicSecurity(tmp_path), tmp_path / "broker"
     try:
-        fleet.set_up(extract("d8b51e9a"))
-        old = fleet.environment
+        fleet.set_up(old)
+        old_environment = fleet.environment
         upgrade_cloud(fleet, folder)
 
         # Nodes are back before the broker has their rights, and must still get their assignments.
@@ -64,7 +64,7 @@ def test_nodes_of_0_9_0_train_on_after_their_cloud_has_switched_to_the_acl_file(
             early.stop()
         assert "user car-3\ntopic deny #" in (folder / "acl").read_text()
 
-        fleet.environment = old
+        fleet.environment = old_environment
         fleet.start_gateway("exact")
         fleet.start_vehicles()
         wait_until(lambda: fleet.contributors() == {"car-1", "car-2"}, "updates of both")

@@ -12,8 +12,6 @@ from hetertrain._inference.released import find_release
 from hetertrain._sandbox.sandbox import weaknesses
 from hetertrain_core.learning.batch_norm.layers import FIXED
 from tests.support.compat.old_nodes import TODAY, fleet, processes
-from tests.support.compat.releases import extract
-from tests.support.compat.stored import OLDEST_PEER
 from tests.support.processes.over_the_air import fleet_of
 from tests.support.tasks import ordinary_models
 from tests.support.waiting import WAIT_SECONDS, wait_until
@@ -39,7 +37,7 @@ class Poisoned(Loads):
 """
 
 
-def test_statistics_stay_fixed_through_a_kill_and_the_release_is_accurate(fleet, processes):
+def test_statistics_stay_fixed_through_a_kill_and_the_release_is_accurate(fleet, processes, old):
     def status():
         return fleet.json("job", "status", "loads")
 
@@ -73,7 +71,7 @@ def test_statistics_stay_fixed_through_a_kill_and_the_release_is_accurate(fleet,
     [outputs] = model.run(None, {model.get_inputs()[0].name: inputs.numpy()})
     assert np.sqrt(np.mean((outputs - targets.numpy()) ** 2)) < ERROR_MAX
 
-    processes.enrolled(fleet, extract(OLDEST_PEER), "vehicle", "old", *FLAGS)
+    processes.enrolled(fleet, old, "vehicle", "old", *FLAGS)
     wait_until(lambda: "old" in fleet_of(fleet, "loads"), "an older agent's update")
     assert status()["batch_norm"] == before["batch_norm"]
 

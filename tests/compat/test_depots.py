@@ -1,4 +1,4 @@
-"""Real depots, gateways and agents of today and of 0.9.0 work together, also through an outage."""
+"""Real depots, gateways and agents of two versions work together, also through an outage."""
 
 import os
 from dataclasses import dataclass, field
@@ -15,7 +15,7 @@ from hetertrain_core.protocol.exchanges.cell_status import expanded
 from hetertrain_core.protocol.frames import unpack
 from hetertrain_core.protocol.link_events import Outgoing
 from hetertrain_core.transport import mqtt
-from tests.support.compat.releases import extract
+from tests.support.compat.releases import Release, extract
 from tests.support.processes.depot import DEPOT, WithDepot
 from tests.support.processes.over_the_air import create, fleet_of, write_data
 from tests.support.processes.production import STEPPED, Production, shipped_cell_mosquitto
@@ -30,15 +30,16 @@ CELLS = {
     "passing": "roadside",
     "old-passing": "roadside",
 }
-"""Nodes whose names begin with ``old`` run 0.9.0. The roadside gateway uses the cloud's broker."""
+"""Nodes whose names begin with ``old`` run an earlier release. The roadside gateway uses the
+cloud's broker."""
 
 
 class Depots(Production):
+    old: Release
+
     def spawn(self, name, *arguments, **more):
         usual = self.environment
-        self.environment = (
-            extract("d8b51e9a").environment(usual) if name.startswith("old") else usual
-        )
+        self.environment = self.old.environment(usual) if name.startswith("old") else usual
         super().spawn(name, *arguments, **more)
         self.environment = usual
 
@@ -71,8 +72,9 @@ class Depots(Production):
 
 
 @pytest.fixture(scope="module")
-def fleet(tmp_path_factory):
+def fleet(tmp_path_factory, old):
     made = Depots(tmp_path_factory.mktemp("depots"), task=STEPPED)
+    made.old = old
     try:
         made.start()
         made.start_south()
@@ -153,13 +155,13 @@ def test_all_verdicts_count_and_a_failure_during_an_outage_arrives_after_two_pow
 
 @dataclass
 class MixedDepot(WithDepot):
-    releases: dict[str, str] = field(default_factory=dict)
-    """The commit that each part runs, unless it runs today's code."""
+    releases: dict[str, Release] = field(default_factory=dict)
+    """The release that each part runs, unless it runs today's code."""
 
     def spawn(self, name, *arguments, **more):
         usual = self.environment
         if name in self.releases:
-            self.environment = extract(self.releases[name]).environment(usual)
+            self.environment = self.releases[name].environment(usual)
         super().spawn(name, *arguments, **more)
         self.environment = usual
 
@@ -168,8 +170,8 @@ class MixedDepot(WithDepot):
 
 
 @pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
-def test_agents_of_both_versions_train_and_get_a_release_behind_a_depot_of_0_9_0(tmp_path):
-    site = MixedDepot(tmp_path, releases=dict.fromkeys((DEPOT, "old-car"), "d8b51e9a"))
+def test_agents_of_both_versions_train_and_get_a_release_behind_an_old_depot(tmp_path, old):
+    site = MixedDepot(tmp_path, releases=dict.fromkeys((DEPOT, "old-car"), old))
     cars = {"old-car", "car"}
 
     def have_release():
@@ -196,7 +198,7 @@ def test_agents_of_both_versions_train_and_get_a_release_behind_a_depot_of_0_9_0
             f"{DEPOT}_slope",
         }
         wait_until(lambda: "unknown" not in map(site.software, (DEPOT, *cars)), "their versions")
-        assert site.software(DEPOT) == site.software("old-car") == "0.9.0.dev0"
+        assert site.software(DEPOT) == site.software("old-car") == old.version
         assert site.software("car") == hetertrain.__version__
     finally:
         site.stop()
@@ -206,7 +208,9 @@ def test_agents_of_both_versions_train_and_get_a_release_behind_a_depot_of_0_9_0
 
 @pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
 def test_a_depot_of_0_8_0_delivers_its_backlog_after_its_upgrade(tmp_path):
-    site = MixedDepot(tmp_path, releases=dict.fromkeys(("cloud", DEPOT, "car"), "4e4f76e8"))
+    site = MixedDepot(
+        tmp_path, releases=dict.fromkeys(("cloud", DEPOT, "car"), extract("4e4f76e8"))
+    )
 
     def settled():
         return {("car", each["seq"]) for each in site.events("car", "update_settled")}

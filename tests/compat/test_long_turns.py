@@ -12,8 +12,6 @@ import pytest
 from hetertrain_core.protocol.frames import unpack_as
 from hetertrain_vehicle.driver.saved_progress import FILE, SavedVector
 from tests.support.compat.old_nodes import TODAY, processes, start_job
-from tests.support.compat.releases import extract
-from tests.support.compat.stored import OLDEST_PEER
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -23,7 +21,9 @@ pytestmark = [pytest.mark.broker, pytest.mark.slow]
 LOOP = ROOT / "tests" / "support" / "tasks" / "counting_loop.py"
 
 
-def test_a_killed_long_turn_is_merged_and_so_are_a_whole_one_and_an_older_agents(processes, broker):
+def test_a_killed_long_turn_is_merged_and_so_are_a_whole_one_and_an_older_agents(
+    processes, broker, old
+):
     parked = [f"--parked-nodes=parked-{number}" for number in range(9)]
     history = start_job(processes, broker, TODAY, LOOP, *parked)
 
@@ -50,7 +50,7 @@ def test_a_killed_long_turn_is_merged_and_so_are_a_whole_one_and_an_older_agents
     kept = saved_steps()
     assert not history.newest()
 
-    nodes = {"killed": TODAY, "older": extract(OLDEST_PEER), "whole": TODAY}
+    nodes = {"killed": TODAY, "older": old, "whole": TODAY}
     turns = [turn(node, nodes[node], index) for index, node in enumerate(nodes)]
     steps, weights = np.transpose(turns)
     assert steps.tolist() == [kept + 8, 120, 120]

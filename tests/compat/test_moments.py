@@ -15,8 +15,6 @@ from hetertrain_core.protocol.messages import FleetMoments
 from hetertrain_core.transport import mqtt
 from tests.support.builders import make_state
 from tests.support.compat.old_nodes import TODAY, fleet, processes
-from tests.support.compat.releases import extract
-from tests.support.compat.stored import OLDEST_PEER
 from tests.support.processes.over_the_air import TASK, create, fleet_of, write_data
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -55,13 +53,15 @@ def hear(fleet, node, topic, is_wanted, *said):
     return found[0]
 
 
-def test_moments_pass_a_gateway_and_survive_a_killed_cloud_beside_an_agent_of_0_9(fleet, processes):
+def test_moments_pass_a_gateway_and_survive_a_killed_cloud_beside_an_old_agent(
+    fleet, processes, old
+):
     fleet.run("publisher", "create", "anna")
     write_data(fleet.directory / "sample")
     (options := fleet.directory / "job.toml").write_text('pacing = "fixed"\nkeep_journal = true')
     create(fleet, JOB, ADAM, str(options))
     processes.enrolled(fleet, TODAY, "gateway", "edge-1")
-    processes.enrolled(fleet, extract(OLDEST_PEER), "vehicle", "old")
+    processes.enrolled(fleet, old, "vehicle", "old")
     fleet.enrol("direct")
     for car in BEHIND:
         cell = ("--cell", "edge-1", "--cell-patience-seconds", str(WAIT_SECONDS))

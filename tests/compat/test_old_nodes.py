@@ -1,4 +1,4 @@
-"""Processes of the oldest supported release, beside today's."""
+"""Processes of the supported earlier releases, beside today's."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.compat.old_nodes import (
     start_job,
 )
 from tests.support.compat.releases import Release, extract
-from tests.support.compat.stored import OLDEST_PEER, RELEASES
+from tests.support.compat.stored import RELEASES
 from tests.support.processes.over_the_air import TASK, create, fleet_of, write_data
 from tests.support.processes.production import Production
 from tests.support.processes.terminal import ask_until
@@ -56,9 +56,8 @@ def wait_for_release(processes: Processes, cars: dict[str, Release], number: int
 
 @needs_sandbox
 def test_old_nodes_train_and_take_releases_and_their_take_backs(
-    fleet: Production, processes: Processes
+    fleet: Production, processes: Processes, old: Release
 ) -> None:
-    old = extract(OLDEST_PEER)
     behind = {"behind": old, "upgraded": TODAY}
     cars = {"direct": old} | behind
     fleet.run("publisher", "create", "anna")
@@ -83,7 +82,8 @@ def test_old_nodes_train_and_take_releases_and_their_take_backs(
 
     old.forked("-m", "hetertrain", "release", "create", "slope", base=fleet.environment)
     ask_until(lambda: is_complete(1), "the end of the first rollout")
-    assert "has no interface" in fleet.run("release", "show", "slope-1")
+    lacks_interface = "has no interface" in fleet.run("release", "show", "slope-1")
+    assert lacks_interface == (old.version == "0.9.0.dev0")
     fleet.run("release", "create", "slope", "--watch", "error <= 0.2 for 2s", "--reports", "2")
     ask_until(lambda: is_complete(2), "good verdicts on the second release")
     assert fleet.json("release", "show", "slope-2")["interface"]["classes"] == []
@@ -128,15 +128,15 @@ DEEPER = "torch.nn.Sequential(torch.nn.Linear(1, 2), torch.nn.Linear(2, 1))"
 
 @needs_sandbox
 def test_a_task_whose_export_fails_is_corrected_and_released_and_all_agents_follow(
-    fleet: Production, processes: Processes
+    fleet: Production, processes: Processes, old: Release
 ) -> None:
-    cars = {"old": extract(OLDEST_PEER), "behind": TODAY}
+    cars = {"old": old, "behind": TODAY}
     fleet.run("publisher", "create", "anna")
     options, file = fleet.directory / "job.toml", fleet.directory / "slope.py"
     options.write_text('stop_when = "score >= 0.99"')
     file.write_text(TASK + FAILS_WHEN_TRAINED)
     fleet.run("job", "create", "slope", str(options), "--task", str(file), "--start")
-    processes.enrolled(fleet, extract(OLDEST_PEER), "gateway", "edge-1")
+    processes.enrolled(fleet, old, "gateway", "edge-1")
     processes.enrolled(fleet, cars["old"], "vehicle", "old")
     cell = ("--cell", "edge-1", "--cell-patience-seconds", str(WAIT_SECONDS))
     processes.enrolled(fleet, TODAY, "vehicle", "behind", *cell)
@@ -176,9 +176,8 @@ def test_a_task_whose_export_fails_is_corrected_and_released_and_all_agents_foll
 
 @pytest.mark.parametrize(("name", "policy"), [("numpy", "ssp"), ("torch", "asgd")])
 def test_the_examples_of_the_last_release_train_under_the_baselines_policies(
-    broker: Mosquitto, processes: Processes, name: str, policy: str
+    broker: Mosquitto, processes: Processes, name: str, policy: str, old: Release
 ) -> None:
-    old = extract(OLDEST_PEER)
     example = old.tree / "examples" / f"{name}_loop.py"
     history = start_job(processes, broker, TODAY, example, "--policy", policy)
     processes.start("car-0", TODAY, example, "--node", "car-0")
@@ -192,16 +191,15 @@ def test_the_examples_of_the_last_release_train_under_the_baselines_policies(
 
 
 def test_a_vehicle_that_goes_back_to_the_release_before_trains_on_with_todays_state(
-    broker: Mosquitto, processes: Processes
+    broker: Mosquitto, processes: Processes, old: Release
 ) -> None:
-    older = extract(OLDEST_PEER)
-    example = older.tree / "examples" / "numpy_loop.py"
+    example = old.tree / "examples" / "numpy_loop.py"
     history = start_job(processes, broker, TODAY, example)
 
     def num_updates() -> int:
         return sum(len(row["contributions"]) for row in history.after(0))
 
-    for name, release in (("new", TODAY), ("old", older)):
+    for name, release in (("new", TODAY), ("old", old)):
         wanted = num_updates() + 3
         processes.start(name, release, example, "--node", "car-0")
         wait_until(lambda wanted=wanted: num_updates() >= wanted, f"updates of the {name} agent")

@@ -18,7 +18,7 @@ from tests.support.builders import SilentLink
 from tests.support.compat.old_fleet import OldFleet, queued
 from tests.support.compat.old_nodes import fleet, processes
 from tests.support.compat.releases import extract
-from tests.support.compat.stored import RELEASES
+from tests.support.compat.stored import PEERS, RELEASES
 from tests.support.nodes.conversation import STATE, Conversation, content_of
 from tests.support.processes.terminal import ask_until
 from tests.support.waiting import wait_until
@@ -44,7 +44,9 @@ def test_an_outdated_node_is_told_now_and_then_and_never_waited_for(topic, agent
     assert not downlink.nodes
 
 
-@pytest.mark.parametrize("agent", ["0.9.0.dev0", "0.10.0.dev0", "1.0", "", "0.4.2", "own/0.1.0"])
+@pytest.mark.parametrize(
+    "agent", ["0.9.0.dev0", "0.10.0.dev0", "0.11.0.dev0", "1.0", "", "0.4.2", "own/0.1.0"]
+)
 def test_a_supported_release_and_an_agent_of_another_make_take_part(agent):
     downlink = Downlink("job", "cloud")
 
@@ -97,7 +99,10 @@ def test_an_update_gets_no_verdict_until_its_node_is_upgraded():
 @pytest.mark.broker
 @pytest.mark.parametrize(
     "commit",
-    [*RELEASES[:2], *(pytest.param(each, marks=pytest.mark.soak) for each in RELEASES[2:-1])],
+    [
+        *RELEASES[:2],
+        *(pytest.param(each, marks=pytest.mark.soak) for each in RELEASES[2 : -len(PEERS)]),
+    ],
 )
 def test_each_earlier_agent_logs_why_it_is_refused_and_raises_the_alert(commit, fleet, processes):
     fleet.create_job()

@@ -16,7 +16,6 @@ from tests.support.compat.old_nodes import (
     start_job,
 )
 from tests.support.compat.releases import extract
-from tests.support.compat.stored import OLDEST_PEER
 from tests.support.compat.stored_job import JOB, layout
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
@@ -92,9 +91,9 @@ def test_a_running_private_job_of_2f97f46_ends_within_its_plan_after_an_upgrade(
     assert fleet.history().refusals(10) == []
 
 
-def test_an_agent_and_a_key_holder_of_0_9_serve_a_new_jobs_defaults(tmp_path):
+def test_an_old_agent_and_an_old_key_holder_serve_a_new_jobs_defaults(tmp_path, old):
     """Two of the ten planned vehicles take part, so the key holder also opens blank batches."""
-    holders, port, release = tmp_path / "holders.toml", reserve_port(), extract(OLDEST_PEER)
+    holders, port = tmp_path / "holders.toml", reserve_port()
     holders.write_text(
         f'[old]\nurl = "https://127.0.0.1:{port}"\ntoken_file = "old/key-holder/cloud.token"\n'
     )
@@ -102,7 +101,7 @@ def test_an_agent_and_a_key_holder_of_0_9_serve_a_new_jobs_defaults(tmp_path):
     privacy = {"epsilon": 4, "vehicles": 10, "batch_min": 2, "key_holder": "old"}
     privacy["allow_untrained"] = True
     try:
-        fleet.start_as(release)
+        fleet.start_as(old)
         cars = {car: ("--config", str(fleet.enrol(car))) for car in ("car-1", "car-2")}
         work = ("--job", "fleet", "--task", TASK)
         fleet.spawn("old", "key-holder", *folder, "--listen-port", str(port), "--batch-min", "2")

@@ -7,6 +7,7 @@ import json
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 from pydantic import create_model
 
 import hetertrain
@@ -14,33 +15,7 @@ from hetertrain_core.releases.packages.task_imports import needed_versions
 from tests.compat.surface import Tree, arguments, breaks, parameters, shape, surface
 
 SNAPSHOT = Path(__file__).with_name("surface.json")
-MOVED = [
-    "camera.frames.Frames",
-    "inference.prediction.Outcome",
-    "inference.prediction.Status",
-    "logs.log.Log",
-    "logs.log.Signal",
-    "logs.signal_task.TargetWindows",
-    "logs.trips.Trip",
-    "logs.trips.Trips",
-    "logs.trips.Windows",
-    "ota.calibration.Correction",
-    "ota.released.Released",
-    "ota.released.Shadow",
-    "skipped.Skipped",
-]
-"""The classes that are now imported from ``hetertrain`` itself."""
-ACCEPTED: list[str] = [
-    *(
-        f"removed: [vehicle] of vehicle{command} {name} :null"
-        for command in ("", " doctor", " erase", " inspect", " reset")
-        for name in ("allow_without_noise", "job_rule_signals", "trusted_tasks")
-    ),
-    "removed: hetertrain bench argument 0 =parts",
-    "removed: hetertrain config show argument 0 =cell",
-    "removed: hetertrain restore --revoke-credentials",
-    *(f"removed: hetertrain.{name}" for name in MOVED),
-]
+ACCEPTED: list[str] = []
 """The intended breaks. Each has an upgrade step in the changelog."""
 
 
@@ -51,20 +26,19 @@ def test_the_documented_surface_of_the_last_release_is_still_there() -> None:
     assert {"hetertrain.join", "hetertrain vehicle", "GET /api/v1/me"} <= snapshot.keys()
     assert {"hetertrain.errors.TaskError", "hetertrain.metrics.auc"} <= snapshot.keys()
     assert ".number" in snapshot["hetertrain.tables.Row"]
-    now = surface()
-    assert list(breaks(snapshot, now)) == ACCEPTED
-    for name in MOVED:
-        new = now[f"hetertrain.{name.rpartition('.')[2]}"]
-        assert [*breaks(snapshot[f"hetertrain.{name}"], new)] == []
+    assert list(breaks(snapshot, surface())) == ACCEPTED
 
 
-@pytest.mark.variations
-@pytest.mark.parametrize("name", hetertrain.__all__)
-def test_a_task_requires_a_newer_vehicle_if_the_last_release_lacks_its_import(name, tmp_path):
-    (file := tmp_path / "task.py").write_text(f"from hetertrain import {name}\nclass Own: pass")
-    is_new = f"hetertrain.{name}" not in json.loads(SNAPSHOT.read_text())
+@pytest.mark.slow
+def test_an_old_vehicle_declines_exactly_the_tasks_whose_import_it_lacks(old, tmp_path):
+    exported = old.python("-c", "import hetertrain; print(*hetertrain.__all__)").split()
 
-    assert bool(needed_versions({"task.py": file}, "task", "Own")) == is_new
+    def is_declined(name: str) -> bool:
+        (file := tmp_path / "task.py").write_text(f"from hetertrain import {name}\nclass Own: pass")
+        needed = map(Requirement, needed_versions({"task.py": file}, "task", "Own"))
+        return not all(each.specifier.contains(old.version, prereleases=True) for each in needed)
+
+    assert set(filter(is_declined, hetertrain.__all__)) == set(hetertrain.__all__) - set(exported)
 
 
 def flag(name: str = "--tier", **options: object) -> Tree:

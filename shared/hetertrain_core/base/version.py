@@ -1,3 +1,3 @@
 """The version of this software."""
 
-__version__ = "0.10.0.dev0"
+__version__ = "0.11.0.dev0"

@@ -35,6 +35,11 @@ class Release:
 
     tree: Path
 
+    @property
+    def version(self) -> str:
+        """The version that it reports. From 0.4.0 on, that ends with ``.dev0``."""
+        return tomllib.loads((self.tree / "pyproject.toml").read_text())["project"]["version"]
+
     def environment(self, base: Mapping[str, str] = os.environ) -> dict[str, str]:
         """Return ``base``, changed so that Python and its children import this release."""
         path = os.pathsep.join(map(str, (*(self.tree / part for part in PARTS), SITE)))

@@ -22,10 +22,12 @@ RELEASES = (
     "33e40674",
     "4e4f76e8",
     "d8b51e9a",
+    "71d8118a",
 )
-OLDEST = RELEASES[0]
+OLDEST, LAST = RELEASES[0], RELEASES[-1]
 OLDEST_PEER = "d8b51e9a"
 """The oldest release whose nodes take part."""
+PEERS = RELEASES[RELEASES.index(OLDEST_PEER) :]
 
 
 def unpacked(commit: str, directory: Path) -> Path:

@@ -60,7 +60,7 @@ def test_an_interrupted_migration_is_repeated_and_the_job_goes_on(
     if old_url is not None:
         with psycopg.connect(old_url.replace("+psycopg", "")) as connection:
             revisions = connection.execute("TABLE alembic_version").fetchall()
-        heads = ("0001", "0012", "0017", "0021", "0023", "0027", "0031", "0032")
+        heads = ("0001", "0012", "0017", "0021", "0023", "0027", "0031", "0032", "0033")
         released = dict(zip(RELEASES[1:], heads, strict=True))
         assert revisions == [(released[commit],)]
     with control_plane(tmp_path / "new", url) as bench:
