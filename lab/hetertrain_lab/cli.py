@@ -202,6 +202,12 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--seed", type=_at_least(0), default=1, metavar="K", help="random seed (1)")
     parser.add_argument(
+        "--device",
+        default="auto",
+        metavar="NAME",
+        help="cpu, cuda or cuda:1 (auto: the GPU if there is one, and the CPU if that fails)",
+    )
+    parser.add_argument(
         "--output", type=Path, default=Path("runs/try"), metavar="DIR", help="output directory"
     )
     parser.add_argument(
@@ -227,7 +233,7 @@ def run_try(arguments: argparse.Namespace) -> int:
     same = (
         "data by vehicles steps step_seconds days minutes_a_day trips_a_day never_together options "
         "explain equal_hardware epsilon secure_aggregation privacy seed skip_export output "
-        "skip_forecast accept initial_model"
+        "skip_forecast accept initial_model device"
     )
     given = {key: value for key, value in vars(arguments).items() if value is not None}
     compare, values = read_comparison(given.get("compare", ()))

@@ -8,11 +8,11 @@ import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hetertrain._arrays import HEADLINE_KEY, load_initial
 from hetertrain._sandbox.built_model import TORCH_KEY, recorded_start, start_warm
-from hetertrain._task import FROZEN_KEY, frozen_of
+from hetertrain._task import FROZEN_KEY, Task, frozen_of
 from hetertrain._task.names import CONVERTS_KEY, NAMES_KEY, names_metadata
 from hetertrain._task.pretrained import start_of
 from hetertrain._task.private import recorded_in, with_frozen
@@ -24,6 +24,9 @@ from hetertrain_core.evaluation.evaluation import Direction
 from hetertrain_core.learning.layout import ParameterLayout
 from hetertrain_core.protocol.description import Fingerprint
 from hetertrain_core.protocol.model import Checkpoint
+
+if TYPE_CHECKING:
+    from torch import nn
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,8 +73,12 @@ def from_task(
     )
 
     torch.set_num_threads(1)
-    task = load_task(reference, parameters)
-    model = build_model(task, None)
+
+    def build() -> tuple[Task, nn.Module]:
+        task = load_task(reference, parameters)
+        return task, build_model(task, None)
+
+    task, model = build()
     layout = layout_of(task, model)
     if is_private:
         layout = with_frozen(layout, task, model)
@@ -93,7 +100,7 @@ def from_task(
     return InitialModel(
         layout,
         initial,
-        Evaluator(task, model, layout, on_result),
+        Evaluator(task, model, layout, on_result, build),
         frozen_of(task, model),
         (task.headline_metric, task.headline_direction),
         str(torch.__version__),

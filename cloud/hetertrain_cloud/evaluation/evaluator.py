@@ -6,6 +6,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from math import inf, isclose
 from typing import TYPE_CHECKING
@@ -13,6 +14,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hetertrain._task import Task, evaluate, write_tensors
+from hetertrain._task.failures import cause_of
+from hetertrain._task.gpu_fallback import has_ended, is_gpu_fault, without_gpu
 from hetertrain_core.aggregation.server_step import AVERAGE_DECAY
 from hetertrain_core.base.logging import get_logger
 from hetertrain_core.evaluation.evaluation import Result, summarise
@@ -115,6 +118,9 @@ class Evaluator(threading.Thread):
 
     The task may read other data at any time, so the models of ``compare_with`` are evaluated again:
     after a version whose result has jumped, and otherwise every ``COMPARE_SECONDS``.
+
+    The thread computes on the GPU, if there is one. Once that has failed, it repeats the evaluation
+    on the CPU, and stays there. An evaluator that is never started takes nothing of the GPU.
     """
 
     def __init__(
@@ -123,10 +129,14 @@ class Evaluator(threading.Thread):
         model: nn.Module,
         layout: ParameterLayout,
         on_result: Callable[[Evaluated], None],
+        rebuild: Callable[[], tuple[Task, nn.Module]],
     ) -> None:
+        """``rebuild`` returns a new task and model, which have cached nothing on another device."""
         super().__init__(name="evaluator", daemon=True)
         self._task = task
         self._model = model
+        self._rebuild, self._device = rebuild, "cpu"
+        self._hidden_gpu = ExitStack()
         self._layout = layout
         self._on_result = on_result
         self._condition = threading.Condition()
@@ -168,6 +178,32 @@ class Evaluator(threading.Thread):
 
     def run(self) -> None:
         """Evaluate until stopped."""
+        with self._hidden_gpu:
+            self._enter_gpu()
+            self._evaluate_offers()
+
+    def _enter_gpu(self) -> None:
+        from hetertrain._task.device import AUTO, device_of, find_device
+
+        try:
+            self._device = find_device(AUTO)
+            if self._device != "cpu":
+                self._task, self._model = self._rebuild()
+                if device_of(self._model).type == "cpu":  # Else the task has chosen one.
+                    self._model.to(self._device)
+                get_logger().info("evaluation_device_chosen", device=self._device)
+        except Exception as error:  # the user's code may raise anything
+            self._leave_gpu(error)
+
+    def _leave_gpu(self, cause: Exception) -> None:
+        device, self._device = self._device, "cpu"
+        get_logger().warning("evaluation_left_gpu", device=device, reason=cause_of(cause))
+        if not has_ended(device):
+            self._model.cpu()  # A task may cache it, and other programs need the room.
+        self._hidden_gpu.enter_context(without_gpu(device, cause))
+        self._task, self._model = self._rebuild()
+
+    def _evaluate_offers(self) -> None:
         while True:
             with self._condition:
                 self._condition.wait_for(
@@ -208,10 +244,9 @@ class Evaluator(threading.Thread):
 
     def evaluate(self, checkpoint: Checkpoint) -> Evaluated:
         """Evaluate one model; a failure of the task is logged, and part of the result."""
-        write_tensors(self._model, self._layout.unflatten(checkpoint.vector, checkpoint.integers))
         result = Result(node=CLOUD_CELL, version=checkpoint.version)
         try:
-            metrics, examples = evaluate(self._task, self._model, None)
+            metrics, examples = self._measure(checkpoint)
         except Exception as error:  # the user's code may raise anything
             get_logger().error("evaluation_failed", version=checkpoint.version, exc_info=error)
             result = replace(result, failure=f"evaluate raised {error!r}"[:500])
@@ -224,3 +259,15 @@ class Evaluator(threading.Thread):
             reason = "no metric is finite: has the model diverged?"
             get_logger().warning("nothing_measured", version=checkpoint.version, reason=reason)
         return found
+
+    def _measure(self, checkpoint: Checkpoint) -> tuple[dict[str, float], int | None]:
+        tensors = self._layout.unflatten(checkpoint.vector, checkpoint.integers)
+        try:
+            write_tensors(self._model, tensors)
+            return evaluate(self._task, self._model, None)
+        except Exception as error:  # the user's code may raise anything
+            if not is_gpu_fault(error, self._device):
+                raise
+            cause = error
+        self._leave_gpu(cause)
+        return self._measure(checkpoint)

@@ -24,6 +24,7 @@ from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.baselines.choice import Chooser, Validate, ValidatedModel
 from hetertrain_lab.baselines.tuning import scaled_rate
 from hetertrain_lab.sim.learning.fleet_task import FleetTask, copy_personal
+from hetertrain_lab.sim.learning.gpu_trainer import make_room
 from hetertrain_lab.sim.learning.pooling import PooledData, feed, pool_data
 from hetertrain_lab.sim.scenario import Learning
 from hetertrain_vehicle.trainer.trainer import Trainer
@@ -107,7 +108,7 @@ def final_pooled_metrics(
     averaged model at the task's own learning rate, so that the cloud's data chooses nothing.
     """
     assert learning.task is not None, "only a task has data to pool"
-    fleet = FleetTask(learning.task, learning.task_parameters, seed, {})
+    fleet = FleetTask(learning.task, learning.task_parameters, seed, {}, device=learning.device)
     run = train_pooled(fleet, learning.nodes(num_vehicles, seed), (steps,), evaluations=0)
     return {} if run.stopped else summarise(run.last.results).metrics
 
@@ -208,6 +209,7 @@ class PooledTrainer(Trainer):
         return loss
 
     def _step_on(self, vehicle: Trainer) -> float:
+        make_room(vehicle)
         self._batches = vehicle._batches
         self.task.loss = vehicle.task.loss  # type: ignore[method-assign]  # it may read its vehicle's state
         if states := self._states[vehicle.node.id]:
@@ -224,6 +226,7 @@ class RelayedTrainer(PooledTrainer):
     """
 
     def _step_on(self, vehicle: Trainer) -> float:
+        make_room(vehicle)
         named = zip(self.model.named_parameters(), vehicle.model.parameters(), strict=True)
         for (name, ours), theirs in named:
             if not matches(name.replace(COMPILED, ""), self.task.local):

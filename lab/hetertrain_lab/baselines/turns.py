@@ -27,6 +27,7 @@ from hetertrain_lab.baselines.choice import Chooser, ValidatedModel
 from hetertrain_lab.baselines.server import Server, StepRule
 from hetertrain_lab.sim.learning.arrival import with_share
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
+from hetertrain_lab.sim.learning.gpu_trainer import make_room
 from hetertrain_lab.sim.network import Clock
 from hetertrain_lab.sim.scenario import Scenario, plan_vehicles
 from hetertrain_vehicle.trainer.trainer import Trainer
@@ -198,6 +199,7 @@ class Cars:
             if earlier is not None:
                 trainer.restore(earlier.personal())
             self._trainers[turn.node.id] = trainer
+        make_room(trainer)
         trainer.load(base.vector, base.integers)
         for _ in range(turn.steps):
             trainer.step()

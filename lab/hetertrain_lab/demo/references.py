@@ -23,6 +23,7 @@ import torch
 from rich.console import Console
 
 from hetertrain._task import Node, read_tensors, write_tensors
+from hetertrain._task.gpu_fallback import release_memory
 from hetertrain_core.base.errors import TrainError
 from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
 from hetertrain_core.learning.layout import matches
@@ -32,6 +33,7 @@ from hetertrain_lab.baselines.pooled import VERSIONS, Training, candidate_steps,
 from hetertrain_lab.demo.baseline_workers import count_step, take_workers
 from hetertrain_lab.reports.report import ALONE_OWN, POOLED, RunReport, evaluation_warnings
 from hetertrain_lab.sim.learning.fleet_task import FleetTask, attributed_to
+from hetertrain_lab.sim.learning.gpu_trainer import make_room
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 POLL_SECONDS = 0.5
@@ -130,6 +132,7 @@ class References:
         """
         doing = "Training the baselines: each vehicle alone, and pooled"
         results: dict[str, BaselineModels] = {}
+        release_memory(device := self.nodes[0].device)
         total, steps = len(self.nodes) + 1, self.pooled_steps + self.alone_steps * len(self.nodes)
         count = min(GROUPS, len(self.nodes)) if self.on_nodes else len(self.nodes)
         with (
@@ -137,12 +140,12 @@ class References:
             take_workers() as pool,
         ):
             waiting = set()
-            with _unless_killed(interrupted):
+            with _unless_killed(interrupted, device):
                 waiting.add(pool.submit(self.pooled))  # The longest first.
                 waiting |= {pool.submit(self.alone, self.nodes[i::count]) for i in range(count)}
             while waiting:
                 done, waiting = wait(waiting, timeout=POLL_SECONDS, return_when=FIRST_COMPLETED)
-                with _unless_killed(interrupted):
+                with _unless_killed(interrupted, device):
                     for job in done:
                         results |= job.result()
                 on_progress(total * pool.steps_made.value / steps if waiting else total)
@@ -188,7 +191,14 @@ class References:
     def _load(self) -> tuple[FleetTask, list[Trainer]]:
         torch.set_num_threads(1)
         seed = self.seed if self.model_seed is None else self.model_seed
-        fleet = FleetTask(self.task, self.parameters, seed, self.names, self.initial_model)
+        fleet = FleetTask(
+            self.task,
+            self.parameters,
+            seed,
+            self.names,
+            self.initial_model,
+            device=self.nodes[0].device,
+        )
         return fleet, [fleet.trainer(node) for node in self.nodes if self.on_nodes]
 
     def _train(
@@ -245,7 +255,7 @@ class References:
 
 
 @contextmanager
-def _unless_killed(interrupted: threading.Event) -> Iterator[None]:
+def _unless_killed(interrupted: threading.Event, device: str) -> Iterator[None]:
     """Raise a ``TrainError`` if a worker has died, unless the user has interrupted the work."""
     try:
         yield
@@ -253,7 +263,8 @@ def _unless_killed(interrupted: threading.Event) -> Iterator[None]:
         # A signal to the whole process group may end a worker before we hear it.
         if not interrupted.wait(POLL_SECONDS):
             text = "a process that trains the baselines was killed, perhaps for memory"
-            raise TrainError(text) from error
+            on_gpu = ", or by a kernel that failed on the GPU" * (device != "cpu")
+            raise TrainError(text + on_gpu) from error
 
 
 def _on_other(fleet: FleetTask, alone: Trainer, other: Trainer) -> Result:
@@ -262,4 +273,5 @@ def _on_other(fleet: FleetTask, alone: Trainer, other: Trainer) -> Result:
     """
     if alone.has_own_shapes or other.has_own_shapes:
         return fleet.on_vehicle(Checkpoint(0, *alone.vector()), other)
+    make_room(alone, other)
     return fleet.result(alone.model, other)

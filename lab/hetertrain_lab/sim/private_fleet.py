@@ -25,6 +25,7 @@ from hetertrain_core.privacy.reports import WORD, Report
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_core.storage.ledger import MemoryLedger
 from hetertrain_lab.sim.learning.fleet_task import FleetTask, attributed_to
+from hetertrain_lab.sim.learning.gpu_trainer import make_room
 from hetertrain_vehicle.rules.privacy import PrivacyBudget
 from hetertrain_vehicle.trainer.private_step import private_delta
 from hetertrain_vehicle.trainer.trainer import Trainer
@@ -139,6 +140,7 @@ class PrivateFleet:
 
     def _delta(self, trainer: Trainer, base: Checkpoint, steps: int) -> Vector:
         options, rate = self.options, self.options.learning_rate
+        make_room(trainer)
         trainer.version = base.version
         delta, failure = private_delta(
             trainer,

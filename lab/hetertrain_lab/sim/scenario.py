@@ -201,6 +201,9 @@ class Learning(_Part):
     vehicles repeat their data. By default, each vehicle has its own."""
     model_seed: int | None = None
     """The seed that builds the model, by default that of the simulation."""
+    device: str = "cpu"
+    """The PyTorch device on which the task computes, such as ``cuda``. Only the CPU repeats a
+    simulation exactly."""
     initial_model: Path | None = None
     """A safetensors file that the task starts from, as with a job's ``--initial-model``."""
     arrives: bool = False
@@ -232,6 +235,7 @@ class Learning(_Part):
                 labels={"index": str(source), "of": str(sample)} | self.labels,
                 data_directory=None if folder is None else folder / names[source],
                 seed=seed * 1000 + source,
+                device=self.device,
             )
             for name, source in zip(names, chain(range(sample), repeated), strict=False)
         )

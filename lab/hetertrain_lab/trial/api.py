@@ -50,6 +50,7 @@ def try_task(
     secure_aggregation: bool = False,
     privacy: Mapping[str, Any] | None = None,
     seed: int = 1,
+    device: str = "auto",
     skip_export: bool = False,
     skip_forecast: bool = False,
     accept: Iterable[str] = (),
@@ -89,6 +90,8 @@ def try_task(
         secure_aggregation: compare a job that has masks but no noise with a plain job.
         privacy: other keys of a job's ``[privacy]``. Any key makes the job private.
         seed: the seed of the simulation.
+        device: the PyTorch device that trains and evaluates, such as ``"cpu"`` or ``"cuda:1"``. The
+            default is the GPU if there is one, and the CPU if the trial fails there.
         skip_export: do not check the model's export.
         skip_forecast: end after the comparison, without a forecast.
         accept: the codes of errors that do not fail the trial, such as ``["split_unstable"]``.
@@ -102,6 +105,7 @@ def try_task(
         The fleet's metrics, curves and best model.
 
     Raises:
+        DeviceError: the trial has failed on the GPU that ``device`` names.
         FindingsError: the trial has proven that the task is wrong. It has the ``result``.
         SettingsError: an argument is invalid, the data cannot be used, or the extra is missing.
         TaskError: the task cannot be loaded, or raises an exception.
@@ -155,6 +159,7 @@ def try_task(
             | dict(privacy or {})
             | ({} if epsilon is None else {"epsilon": epsilon}),
             seed=whole_number("seed", seed, 0) or 0,
+            device=str(device),
             exports=not skip_export,
             forecasts=not skip_forecast,
             accept=accept,

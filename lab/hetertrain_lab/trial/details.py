@@ -36,8 +36,8 @@ def outputs(
     following: TrialSettings | None,
     bounds: tuple[float, float] | None = None,
 ) -> dict[str, object]:
-    """Return the paths of the outputs, and the errors. Without any, add the command for the
-    ``following`` trial or the job.
+    """Return the device, the paths of the outputs, and the errors. Without any, add the command for
+    the ``following`` trial or the job.
     """
     settings, sample = (
         probe.settings,
@@ -45,6 +45,7 @@ def outputs(
     )
     job = job_command(settings, sample, bounds, hub_files=HUB_FILES in findings)
     return {
+        "device": settings.device,
         "errors": [asdict(each) for each in errors],
         **({"conversion": probe.conversion.model_dump(mode="json")} if probe.conversion else {}),
         "report": str(page.resolve()),

@@ -18,9 +18,13 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain._cli.progress import track, working
+from hetertrain._task.device import AUTO, find_device
+from hetertrain._task.failures import cause_of
+from hetertrain._task.gpu_fallback import describe_device, is_gpu_fault, without_gpu
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions
 from hetertrain_core.base.acceptance import Finding, sort_out, suspicion
+from hetertrain_core.base.errors import DeviceError, SettingsError, TrainError
 from hetertrain_core.base.text import printable
 from hetertrain_core.transport.brokers.mosquitto import raise_open_files_limit
 from hetertrain_lab.demo.interrupts import listen_for_interrupts
@@ -90,10 +94,34 @@ def conduct(asked: TrialSettings, tell: Tell | None = None) -> TrialResult:
     """Train the fleet and its baselines, and write the report and the best model. The result has
     the errors that were found. ``tell`` gets each part of it as soon as that exists.
 
+    With the device ``auto``, a trial that fails on the GPU starts again on the CPU.
+
     Raises:
-        SettingsError, TaskError, TrainError: the data or the task cannot be used.
+        DeviceError: the trial has failed on the GPU that was asked for.
+        SettingsError, TaskError, TrainError: the device, the data or the task cannot be used.
     """
-    check_settings(settings := asked)
+    check_settings(asked)
+    try:
+        device = find_device(asked.device)
+    except TrainError as error:
+        raise SettingsError(f"{error}. Give --device cpu, or leave it out") from error
+    is_chosen = asked.device != AUTO
+    sys.stderr.write(f"Computing on {describe_device(device, is_chosen=is_chosen)}.\n")
+    try:
+        return _conduct(replace(asked, device=device, is_device_chosen=is_chosen), tell)
+    except Exception as error:  # PyTorch reports a failed kernel at any later call.
+        if not is_gpu_fault(error, device):
+            raise
+        cause, text = error, f"on {device}: {cause_of(error)}"
+    if is_chosen:
+        raise DeviceError(f"the trial failed {text}. Give --device cpu") from cause
+    sys.stderr.write(f"The trial failed {printable(text)}\nStarting again on the CPU.\n")
+    with without_gpu(device, cause):
+        return _conduct(replace(asked, device="cpu", is_device_chosen=True), tell)
+
+
+def _conduct(asked: TrialSettings, tell: Tell | None) -> TrialResult:
+    settings = asked
     raise_open_files_limit(OPEN_FILES)
     findings = library_findings(asked.task)
     if asked.compare:

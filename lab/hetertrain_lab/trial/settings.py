@@ -74,6 +74,10 @@ class TrialSettings:
     """Run the controls that find out why the fleet is behind the pooled model."""
     accept: tuple[str, ...] = ()
     """The codes of the errors that do not fail the trial."""
+    device: str = "cpu"
+    """The PyTorch device of all simulated vehicles and baselines; ``conduct`` also takes auto."""
+    is_device_chosen: bool = False
+    """Whether a command that repeats the trial must name its device."""
     is_parallel: bool = True
     """Whether worker processes train the baselines."""
 

@@ -22,6 +22,7 @@ from hetertrain_core.learning.recipe import RECIPE
 from hetertrain_core.protocol.messages import TrainCommand, Trained, Update
 from hetertrain_core.protocol.model import Checkpoint, plain_integers
 from hetertrain_lab.sim.learning.fleet_task import attributed_to
+from hetertrain_lab.sim.learning.gpu_trainer import make_room
 from hetertrain_lab.sim.refusals import Refusals
 from hetertrain_lab.trial.checks.updates import Updates, summarise_updates
 from hetertrain_vehicle.trainer.commands import carry_out_command
@@ -93,6 +94,7 @@ class TurnJob:
             StrategyError: the job's strategy fails.
         """
         with attributed_to(name):
+            make_room(trainer)
             trainer.num_steps, trainer.progress = 0, self._progress.get(node, TrainingProgress())
             trainer.batch_norms.restart()
             trainer.classes.restart()

@@ -22,6 +22,7 @@ from hetertrain._export.verdict import rounding_of, selects
 from hetertrain._sandbox.file_comparison import FileComparer, FileComparison
 from hetertrain._sandbox.scoring import Handler, Score, differing, headline_of, pooled, score
 from hetertrain._task import Node, Task, build_model, read_tensors, read_weights, write_tensors
+from hetertrain._task.device import device_of
 from hetertrain._task.lightning.task import LightningTask
 from hetertrain._task.lightning.transfer import UndoneTransfers
 from hetertrain_core.base.errors import TaskError
@@ -41,12 +42,18 @@ class HeldOutModel:
 
     @classmethod
     def of(
-        cls, tasks: Sequence[Task], folders: Sequence[Path | None], weights: Path
+        cls,
+        tasks: Sequence[Task],
+        folders: Sequence[Path | None],
+        weights: Path,
+        device: str = "cpu",
     ) -> HeldOutModel:
         """Prepare each task as a vehicle with a folder's data does; None stands for the cloud."""
         sources: list[tuple[Task, Node | None, int]] = []
         for task, folder in zip(tasks, folders, strict=True):
-            sample = Node(id="sample", data_directory=folder, parameters=task.parameters)
+            sample = Node(
+                id="sample", data_directory=folder, parameters=task.parameters, device=device
+            )
             node = None if folder is None else sample
             model, examples = build_model(task, node), 1
             with suppress(Exception):  # A sample may have held-out data only.
@@ -56,6 +63,8 @@ class HeldOutModel:
         # A ``local`` tensor may have another shape on a node.
         fitting = {n: v for n, v in tensors.items() if n in own and own[n].shape == np.shape(v)}
         write_tensors(model, fitting)
+        if device_of(model).type == "cpu":  # Else the task has chosen one.
+            model.to(device)
         return cls(model.eval(), sources)
 
     def score(

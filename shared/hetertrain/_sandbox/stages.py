@@ -24,6 +24,7 @@ from typing import IO, Any, NoReturn
 from hetertrain._sandbox.sandbox import Sandbox, explain, imitate, python_command
 from hetertrain._sandbox.spare import Spare, take_spare
 from hetertrain._task.failures import describe, place_of
+from hetertrain._task.gpu_fallback import blames_gpu, describe_device
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.base.startup import preload
 
@@ -34,6 +35,7 @@ GRACE_SECONDS = 30.0
 STAGES_MAX = 16
 """So that foreign code cannot extend its time without end."""
 REPLY_BYTES_MAX, TAIL_BYTES = 1 << 24, 500
+_SIGNALLED = "its process was ended by a signal"
 type _Process = subprocess.Popen[bytes] | Spare
 
 
@@ -49,6 +51,16 @@ class StagesOutcome:
     """Empty: it has completed all stages."""
     is_certain: bool = False
     """The failure is the task's, not perhaps this machine's, as a deadline or a crash is."""
+    device: str = "cpu"
+    """The device that it has chosen, with ``Stages.use_device``."""
+    device_text: str = ""
+    """That device for people; empty: it has chosen none."""
+
+    @property
+    def has_failed_on_gpu(self) -> bool:
+        """Whether it has failed on a GPU, for a cause that the CPU may not have."""
+        is_suspect = blames_gpu(self.failure) or self.failure.startswith(_SIGNALLED)
+        return self.device != "cpu" and is_suspect
 
 
 def run(
@@ -122,6 +134,8 @@ def _follow(
                 return True
             if kind == "answer":
                 outcome.answer = value
+            elif kind == "device":
+                outcome.device, outcome.device_text = map(str, value)
             elif value not in begun and len(begun) < STAGES_MAX:
                 outcome.stage, give_up_at = str(value), monotonic() + seconds
                 begun.add(value)
@@ -146,7 +160,7 @@ def _read(process: _Process, give_up_at: float) -> bytes:
 def _last_words(printed: IO[bytes], exit_code: int | None) -> str:
     if exit_code is not None and exit_code < 0:
         why = signal.strsignal(-exit_code)
-        return f"its process was ended by a signal ({why}): check its memory and native libraries"
+        return f"{_SIGNALLED} ({why}): check its memory and native libraries"
     printed.seek(max(printed.seek(0, os.SEEK_END) - TAIL_BYTES, 0))
     line = printed.read(TAIL_BYTES).decode(errors="replace").strip().rpartition("\n")[2]
     return line or "its process ended without an error message"
@@ -181,6 +195,14 @@ class Stages:
     def answer(self, value: object) -> None:
         """Give the answer, which holds even if a later stage fails."""
         self._send("answer", value)
+
+    def use_device(self, name: str) -> str:
+        """Return the device of this name, as ``find_device`` does, and tell the caller."""
+        from hetertrain._task.device import AUTO, find_device
+
+        self._send("device", (device := find_device(name), ""))  # Naming it may already fail.
+        self._send("device", (device, describe_device(device, is_chosen=name != AUTO)))
+        return device
 
     def preload(self, *names: str) -> None:
         """Import large libraries quickly, by changing how the process collects garbage."""

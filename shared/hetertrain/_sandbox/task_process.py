@@ -23,7 +23,14 @@ from hetertrain._export.verification import ExportVerification
 from hetertrain._sandbox.built_model import ORIGIN_KEY, Beginning, Built, origin_mark, start_warm
 from hetertrain._sandbox.sandbox import Sandbox
 from hetertrain._sandbox.signature import check_names, folder_signature, model_signature
-from hetertrain._sandbox.stages import InconclusiveError, Stages, installed_path, run, serve
+from hetertrain._sandbox.stages import (
+    InconclusiveError,
+    Stages,
+    StagesOutcome,
+    installed_path,
+    run,
+    serve,
+)
 from hetertrain._sandbox.task_declaration import TaskDeclaration, check_declaration
 from hetertrain._task import Task, find_task, load_model, load_task, personal_of
 from hetertrain._task.conversion import Conversion
@@ -182,28 +189,38 @@ def export_task(
 
 def measure_task(code: Path | None, scratch: Path, plan: Measuring) -> FileMeasurement:
     """Measure a release's files with their task's ``evaluate``, in a process that cannot change
-    them. ``code`` is as for ``export_task``.
+    them. ``code`` is as for ``export_task``. The model runs on the GPU, if there is one and that
+    works.
 
     Raises:
         TaskError: they cannot be measured; the message says why, and may quote the data.
     """
     reads = tuple(each.resolve() for each in (plan.weights, plan.folder, *plan.samples))
     weights, folder, *samples = reads
-    answer = _ask(
-        None if code is None else Sandbox(code=code, reads=reads, scratch=scratch),
-        measures=TypeAdapter(Measuring).dump_python(
-            replace(plan, weights=weights, folder=folder, samples=samples), mode="json"
-        ),
+    sandbox = None if code is None else Sandbox(code=code, reads=reads, scratch=scratch)
+    measures = TypeAdapter(Measuring).dump_python(
+        replace(plan, weights=weights, folder=folder, samples=samples), mode="json"
     )
-    if isinstance(answer, str):
+    outcome = _run(sandbox, measures=measures, device="auto")
+    # A refusal need not quote the GPU's error, so only the CPU's counts.
+    if outcome.device != "cpu" and (outcome.failure or isinstance(outcome.answer, str)):
+        outcome = _run(sandbox, measures=measures, device="cpu")
+    if isinstance(answer := _answer_of(outcome), str):
         raise TaskError(printable(answer[:FAILURE_CHARACTERS_MAX]))
     return _validated(TypeAdapter(FileMeasurement), answer)
 
 
 def _ask(sandbox: Sandbox | None, **question: object) -> Any:
     """Ask a process of its own; return its answer."""
+    return _answer_of(_run(sandbox, **question))
+
+
+def _run(sandbox: Sandbox | None, **question: object) -> StagesOutcome:
     path = installed_path() if sandbox is None else []
-    outcome = run(sandbox, "hetertrain._sandbox.task_process", question | {"path": path})
+    return run(sandbox, "hetertrain._sandbox.task_process", question | {"path": path})
+
+
+def _answer_of(outcome: StagesOutcome) -> Any:
     if not outcome.failure:
         return outcome.answer
     text = without_middle(outcome.failure, FAILURE_CHARACTERS_MAX)
@@ -237,7 +254,8 @@ def _answer(stages: Stages) -> None:
         except TaskError as error:
             stages.answer(str(error))
     elif "measures" in asked:
-        stages.answer(_measure(TypeAdapter(Measuring).validate_python(asked["measures"])))
+        plan = TypeAdapter(Measuring).validate_python(asked["measures"])
+        stages.answer(_measure(plan, stages.use_device(asked["device"])))
     elif "weights" in asked:
         task = load_task(asked["task"], asked["parameters"])
         model = load_model(task, Path(asked["weights"]), {})
@@ -282,13 +300,16 @@ def _begin(stages: Stages, plan: Beginning) -> None:
     stages.answer({"task": built.name, "conversion": conversion and conversion.model_dump()})
 
 
-def _measure(plan: Measuring) -> dict[str, Any] | str:
+def _measure(plan: Measuring, device: str) -> dict[str, Any] | str:
     """Return a ``FileMeasurement`` as JSON, or why there is none."""
+    import torch
+
     from hetertrain._sandbox.file_measuring import HeldOutModel, measure_files
 
+    torch.backends.cudnn.allow_tf32 = False  # Its rounding would count against the files.
     folders: Sequence[Path | None] = plan.samples or [None]
     tasks = [load_task(plan.task, plan.parameters) for _ in folders]
-    data, inputs = HeldOutModel.of(tasks, folders, plan.weights), example_of(tasks[0])
+    data, inputs = HeldOutModel.of(tasks, folders, plan.weights, device), example_of(tasks[0])
     try:
         return measure_files(
             plan.folder, plan.doubted, data, inputs=inputs, headline=plan.headline, keeps=plan.keeps

@@ -141,6 +141,12 @@ class FindingsError(TaskError):
     result: Any = None
 
 
+class PrivateFileError(TaskError):
+    """A package or a release would give every vehicle a key, a token or a part's state."""
+
+    code = "private_file"
+
+
 class NoDataError(TaskError):
     """A node has too little data so far. If a task raises this, the vehicle tries again later."""
 
@@ -273,6 +279,13 @@ class SiteError(TrainError):
     """
 
     code = "site_failed"
+
+
+class DeviceError(HetertrainError):
+    """Simulated vehicles have failed on a GPU, for a cause that the CPU may not have."""
+
+    code = "device_failed"
+    exit_code = 9
 
 
 class CredentialError(HetertrainError):

@@ -27,13 +27,14 @@ from hetertrain._task import (
     write_tensors,
 )
 from hetertrain._task.conversion import Conversion
-from hetertrain._task.device import forked_rng
+from hetertrain._task.device import device_of, forked_rng
 from hetertrain._task.failures import describe
+from hetertrain._task.gpu_fallback import is_gpu_fault
 from hetertrain._task.pretrained import start_of
 from hetertrain._task.private import with_frozen
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_core.aggregation.bound import Start
-from hetertrain_core.base.errors import TaskError, TrainError
+from hetertrain_core.base.errors import DeviceError, TaskError, TrainError
 from hetertrain_core.evaluation.evaluation import (
     Headline,
     Result,
@@ -45,6 +46,7 @@ from hetertrain_core.learning.layout import matches
 from hetertrain_core.protocol.description import differing
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_core.protocol.topics import CLOUD_CELL
+from hetertrain_lab.sim.learning.gpu_trainer import GpuTrainer, make_room
 from hetertrain_lab.sim.learning.step_log import StepLog
 from hetertrain_vehicle.trainer.trainer import Trainer, count_examples
 
@@ -59,12 +61,15 @@ class FleetTask:
         seed: int,
         names: Mapping[str, str],
         start: Path | None = None,
+        *,
+        device: str = "cpu",
     ) -> None:
         """``seed`` builds the model, and ``names`` has what messages call a vehicle, by node id.
-        ``start`` is the file of an initial model, which is converted as for a job.
+        ``start`` is the file of an initial model, which is converted as for a job. All
+        vehicles and the cloud compute on the ``device``.
         """
         self._class, self._parameters = find_task(reference), parameters
-        self.seed, self._names = seed, names
+        self.seed, self._names, self.device = seed, names, device
         self.log: StepLog | None = None
         """If set, it records the steps of all vehicles."""
         with attributed_to("the cloud"):
@@ -118,12 +123,13 @@ class FleetTask:
         """Build a vehicle's trainer.
 
         Raises:
+            DeviceError: the GPU fails, or is too small.
             TaskError: the task fails on this vehicle, or builds another model there.
         """
         with attributed_to(self.name(node)):
-            trainer = Trainer(
+            trainer = (Trainer if self.device == "cpu" else GpuTrainer)(
                 self.new_task(),
-                node,
+                replace(node, device=self.device),
                 learning_rate=learning_rate,
                 model_seed=self.seed,
                 on_step=self._on_step,
@@ -131,6 +137,9 @@ class FleetTask:
                 job_layout=self.layout,
             )
             check_node_model(trainer.layout, self.layout)
+            if isinstance(trainer, GpuTrainer):
+                trainer.shares_with = self._model
+                make_room(trainer)
             return trainer
 
     def _on_step(self, loss: float, learning_rate: float) -> None:
@@ -144,11 +153,14 @@ class FleetTask:
 
     def in_cloud(self, checkpoint: Checkpoint) -> Result:
         """Evaluate a version on the cloud's held-out data."""
+        if device_of(self._model).type == "cpu":  # Most trials never evaluate in the cloud.
+            self._model.to(self.device)
         write_tensors(self._model, self.layout.unflatten(checkpoint.vector, checkpoint.integers))
         return self.result(self._model, None)
 
     def on_vehicle(self, checkpoint: Checkpoint, vehicle: Trainer) -> Result:
         """Evaluate a version with a vehicle's data and personal tensors; its training goes on."""
+        make_room(vehicle)
         model, layout = vehicle.model, self.layout
         before = layout.flatten(read_tensors(model))
         tensors = layout.unflatten(checkpoint.vector, checkpoint.integers)
@@ -158,7 +170,11 @@ class FleetTask:
         return result
 
     def result(self, model: nn.Module, vehicle: Trainer | None) -> Result:
-        """Evaluate any model on a vehicle's data, or the cloud's; a failure is in the result."""
+        """Evaluate any model on a vehicle's data, or the cloud's; a failure is in the result.
+
+        Raises:
+            DeviceError: the GPU fails, or is too small.
+        """
         name = CLOUD_CELL if vehicle is None else vehicle.node.id
         try:
             if vehicle is None:
@@ -168,6 +184,8 @@ class FleetTask:
                 metrics, examples = evaluate(vehicle.task, model, vehicle.node)
                 weight = self.examples(vehicle) if examples is None else examples
         except Exception as error:  # the user's code may raise anything
+            if is_gpu_fault(error, self.device):
+                raise DeviceError(f"evaluate raised {describe(error)}") from error
             return Result(node=name, failure=f"evaluate raised {describe(error)}"[:500])
         return Result(
             node=name,
@@ -188,6 +206,7 @@ class FleetTask:
     def examples(self, vehicle: Trainer) -> int:
         """Count a vehicle's training examples, once."""
         if not vehicle.examples:
+            make_room(vehicle)
             with attributed_to(self.name(vehicle.node)):
                 vehicle.examples = vehicle.ready().examples
         return vehicle.examples
@@ -233,6 +252,8 @@ def attributed_to(name: str) -> Iterator[None]:
     """Turn what the user's code raises into a ``TrainError`` or ``TaskError`` that says where."""
     try:
         yield
+    except DeviceError:
+        raise
     except Exception as error:  # the user's code may raise anything
         kind = TrainError if isinstance(error, TrainError) else TaskError
         raise kind(f"{name}: {describe(error)}") from error

@@ -11,6 +11,7 @@ from collections import UserDict, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass
+from functools import partial
 from heapq import heapreplace
 from itertools import chain, islice
 from math import isclose
@@ -20,10 +21,12 @@ import torch
 from torch.utils import data as torch_data
 
 from hetertrain._task import MODEL_SEED, Batch, read_tensors
-from hetertrain._task.device import forked_rng
+from hetertrain._task.device import device_of, forked_rng, move
 from hetertrain._task.failures import describe
+from hetertrain._task.gpu_fallback import is_gpu_fault
 from hetertrain_core.learning.layout import matches
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
+from hetertrain_lab.sim.learning.gpu_trainer import make_room
 from hetertrain_vehicle.trainer.data.batches import repeated
 from hetertrain_vehicle.trainer.trainer import Trainer
 
@@ -55,6 +58,8 @@ def pool_data(fleet: FleetTask, vehicles: Sequence[Trainer], seed: int) -> Poole
     try:
         return _pool(fleet, vehicles, seed)
     except Exception as error:  # the user's code may raise anything
+        if is_gpu_fault(error, fleet.device):
+            raise
         return PooledData(
             None, f"the task fails on a batch of several vehicles ({describe(error)})"
         )
@@ -79,6 +84,8 @@ def _pool(fleet: FleetTask, vehicles: Sequence[Trainer], seed: int) -> PooledDat
 def feed(trainer: Trainer, batches: Iterator[Batch]) -> None:
     """Have a trainer that has made no step train on ``batches`` in place of its own."""
     next(trainer._batches)  # A generator may prepare its task object before the first batch.
+    if (device := device_of(trainer.model)).type != "cpu":
+        batches = map(partial(move, device=device), batches)
     trainer._batches = batches
 
 
@@ -98,9 +105,11 @@ class _Judge:
             trainer.model.train()
 
     def loss(self, batch: Batch, vehicle: Trainer | None = None) -> torch.Tensor:
+        make_room(self._trainer, vehicle)
         model = self._trainer.model
-        with forked_rng(model, MODEL_SEED):  # The task may change its batch, so it gets a copy.
-            return (vehicle or self._trainer).task.loss(model, _map(_cloned, batch)).detach()
+        batch = move(_map(_cloned, batch), device_of(model))  # The task may change its batch.
+        with forked_rng(model, MODEL_SEED):
+            return (vehicle or self._trainer).task.loss(model, batch).detach()
 
     def agrees(self, batch: Batch, other: Batch, vehicle: Trainer | None = None) -> bool:
         """Tell whether ``other`` has the loss of ``batch``, also in ``vehicle``'s task object."""
@@ -219,7 +228,7 @@ def _shape(batch: Batch) -> object:
 
 
 def _rows(batch: Batch, indices: torch.Tensor) -> Batch:
-    return _map(lambda leaf: None if leaf is None else leaf[indices], batch)
+    return _map(lambda leaf: None if leaf is None else leaf[indices.to(leaf.device)], batch)
 
 
 def _cloned(leaf: object) -> object:

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 
 from hetertrain._task import Node, Task
+from hetertrain._task.device import find_device
 from hetertrain_core.aggregation.bound import Start
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.codec.payload import Memory
@@ -26,6 +27,7 @@ from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.sim.garage import Garage
 from hetertrain_lab.sim.learning.arrival import GrowingFolder, with_share
 from hetertrain_lab.sim.learning.fleet_task import FleetTask, attributed_to, copy_personal
+from hetertrain_lab.sim.learning.gpu_trainer import make_room
 from hetertrain_lab.sim.learning.parked_trainer import ParkedTrainer
 from hetertrain_lab.sim.learning.step_log import StepLog
 from hetertrain_lab.sim.network import Clock
@@ -173,6 +175,7 @@ class Lesson:
                 model_seed,
                 learning.names,
                 learning.initial_model,
+                device=find_device(learning.device),
             )
             self.task, self.layout, self.initial = fleet.task, fleet.layout, fleet.initial
             if learning.arrives and learning.data_directory is None:
@@ -256,8 +259,11 @@ class Lesson:
 
     def progress(self) -> list[TrainingProgress]:
         """Return the training progress of each vehicle that has had a trainer."""
-        parked = [each.progress for each in self._parked.values()]
-        return [each.progress for each in self._trainers.values()] + parked
+        found = []
+        for trainer in self._trainers.values():
+            make_room(trainer)
+            found.append(trainer.progress)
+        return found + [each.progress for each in self._parked.values()]
 
     def progress_of(self, node: str) -> TrainingProgress | None:
         """Return the training progress of a vehicle, or None if it has had no trainer."""
@@ -429,6 +435,7 @@ class SimulatedTrainer:
         if callable(self.learner):
             self.learner = self.learner()
         honest = self.learner.honest if isinstance(self.learner, Attacker) else self.learner
+        make_room(honest)
         if isinstance(honest, Trainer) and (job := self.description()) is not None:
             honest.asks_agreement = job.asks_agreement
         if command.measures:

@@ -159,6 +159,7 @@ def try_command(settings: TrialSettings) -> str:
         "skip_export": not settings.exports,
         "skip_forecast": not settings.forecasts,
         "accept": settings.accept,
+        "device": settings.is_device_chosen and settings.device,
         "seed": settings.seed != usual.seed and str(settings.seed),
         "output": settings.directory != usual.directory and settings.directory,
     }

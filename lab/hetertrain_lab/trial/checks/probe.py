@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import torch
 
@@ -61,7 +62,12 @@ class Probe:
         settings = self.settings
         seed = settings.seed if self.learning.model_seed is None else self.learning.model_seed
         return FleetTask(
-            settings.task, settings.parameters, seed, self.learning.names, settings.start
+            settings.task,
+            settings.parameters,
+            seed,
+            self.learning.names,
+            settings.start,
+            device=settings.device,
         )
 
     @working("Pooling the data")
@@ -94,8 +100,8 @@ def _probe(settings: TrialSettings, data: TrialData, on_progress: Callable[[floa
     learning, names = _learning(settings, data), data.names
     nodes = learning.nodes(data.num_vehicles, settings.seed)
     torch.set_num_threads(1)
-    fleet = FleetTask(settings.task, settings.parameters, settings.seed, names)
-    of_job = FleetTask(settings.task, settings.parameters, MODEL_SEED, names, settings.start)
+    build = partial(FleetTask, settings.task, settings.parameters, device=settings.device)
+    fleet, of_job = build(settings.seed, names), build(MODEL_SEED, names, settings.start)
     is_shared = fleet.shares_weights_with(of_job)
     if is_shared and settings.is_in_memory:  # Training would also overwrite the caller's model.
         raise TaskError(str(SHARED_MODEL))
@@ -152,6 +158,7 @@ def _learning(settings: TrialSettings, data: TrialData) -> Learning:
         averages=True,
         initial_model=settings.start,
         names=data.names,
+        device=settings.device,
     )
 
 

@@ -293,7 +293,7 @@ def _on_statistic(
         return result
     if site.name == "max":
         lows = _columns_of(values, arguments, options)[0].min(axis=0).reshape(np.shape(values))
-        low = torch.as_tensor(lows, dtype=values.dtype) if torch.is_tensor(values) else lows[()]
+        low = torch.as_tensor(lows).to(values) if torch.is_tensor(values) else lows[()]
         altered = _scaled(values - low, watch, 2, is_flat=True) + low
     else:
         altered = _scaled(values, watch, 4 if site.name == "var" else 2, is_flat=True)
@@ -345,7 +345,9 @@ def _scaled(values: Any, watch: FitWatch, factor: int, *, is_flat: bool = False)
     shape = shape if is_flat or len(shape) == 1 else shape[1:]
     factors = np.ones(shape, np.int8)
     factors.flat[list(watch.columns)] = factor
-    return values * (torch.as_tensor(factors) if torch.is_tensor(values) else factors)
+    return values * (
+        torch.as_tensor(factors).to(values.device) if torch.is_tensor(values) else factors
+    )
 
 
 def _next_codes(codes: Any, count: int, watch: FitWatch) -> Any:

@@ -239,7 +239,7 @@ def _rows_of(batches: list[object]) -> Rows:
         tensors = (each for each in leaves_of(batch) if isinstance(each, torch.Tensor | np.ndarray))
         for place, tensor in enumerate(tensors):
             with suppress(TypeError, RuntimeError):  # An array may hold text, or nothing.
-                values = torch.as_tensor(tensor).detach()
+                values = torch.as_tensor(tensor).detach().cpu()
                 values = values.reshape(len(values) if values.ndim else 1, -1)
                 # An odd stride reaches each feature of a window.
                 values = values[:, :: values.shape[1] // VALUES_MAX * 2 + 1].cpu().double()

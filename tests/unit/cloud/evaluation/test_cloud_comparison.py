@@ -35,7 +35,7 @@ class Scripted(Evaluator):
 
 
 def start(directory, data, found):
-    evaluator = Scripted(None, None, LAYOUT, found.put)
+    evaluator = Scripted(None, None, LAYOUT, found.put, lambda: (None, None))
     evaluator.error_of = data
     options = JobOptions(headline_metric="mae", headline_direction="min")
     driver = JobDriver(
