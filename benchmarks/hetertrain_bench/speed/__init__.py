@@ -1,7 +1,7 @@
 """What does the product cost where a user waits, beside a plain program for the same work?
 
 Each module of ``areas`` lists its cases. A case is named ``AREA/CASE``, and its figures are CPU
-time and peak memory over its baseline's in the same run. Wall time is never measured.
+time and peak memory over its baseline's in the same run. Only the area ``gpu`` compares wall time.
 
 It may import what ``hetertrain_bench`` may.
 """

@@ -18,6 +18,7 @@ class Cost:
     cpu_seconds: float | None = None
     memory_mib: float | None = None
     """The peak."""
+    wall_seconds: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,6 +31,8 @@ class Case:
     """Returns the product's cost and then the baseline's. The bench's ``directory`` is empty, and
     is removed afterwards. A baseline can also be a size, such as the model's."""
     cpu_ratio_max: float | None = None
+    wall_ratio_max: float | None = None
+    """Only a case with this target reports wall time, which depends on the machine's load."""
     memory_ratio_max: float | None = None
     memory_mib_max: float | None = None
     tenfold_of: str = ""
@@ -41,6 +44,7 @@ class Case:
         """The targets, by their figures' names in a row."""
         limits = {
             "cpu_ratio": self.cpu_ratio_max,
+            "wall_ratio": self.wall_ratio_max,
             "memory_ratio": self.memory_ratio_max,
             "memory_mib": self.memory_mib_max,
         }
@@ -48,7 +52,13 @@ class Case:
 
     def row(self, ours: Cost, plain: Cost, smaller: Cost | None) -> Results:
         """Return the figures beside their targets. ``smaller`` is the cost of ``tenfold_of``."""
-        return {
+        wall = {
+            "wall_seconds": ours.wall_seconds,
+            "plain_wall_seconds": plain.wall_seconds,
+            "wall_ratio": _ratio(ours.wall_seconds, plain.wall_seconds),
+            "wall_ratio_max": self.wall_ratio_max,
+        }
+        return (wall if self.wall_ratio_max else {}) | {
             "cpu_seconds": ours.cpu_seconds,
             "cpu_ratio": _ratio(ours.cpu_seconds, plain.cpu_seconds),
             "cpu_ratio_max": self.cpu_ratio_max,

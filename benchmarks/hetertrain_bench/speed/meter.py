@@ -77,7 +77,7 @@ def cost_of_command(
 ) -> Cost:
     """Run a program in ``directory``, with ``environment`` added to this process's.
 
-    Return the CPU time of all its processes, and the peak memory of the largest.
+    Return the CPU time of all its processes, the peak memory of the largest, and its duration.
 
     Raises:
         HetertrainError: it failed or did not end; the message has the end of its output.
@@ -94,7 +94,7 @@ def cost_of_command(
             start_new_session=True,
         ) as starter,
     ):
-        report = b""
+        report, began = b"", time.perf_counter()
         try:
             with suppress(subprocess.TimeoutExpired):
                 report = starter.communicate(timeout=COMMAND_SECONDS_MAX)[0]
@@ -105,7 +105,9 @@ def cost_of_command(
         if code:
             output.seek(0)
             raise HetertrainError(f"{words[0]} failed or did not end: {output.read()[-2000:]}")
-    return Cost(cpu_seconds=seconds, memory_mib=peak_kib / 1024)
+    return Cost(
+        cpu_seconds=seconds, memory_mib=peak_kib / 1024, wall_seconds=time.perf_counter() - began
+    )
 
 
 def least(costs: Iterable[Cost]) -> Cost:

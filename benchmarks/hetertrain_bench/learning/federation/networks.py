@@ -42,14 +42,15 @@ def _layer(inputs: int, outputs: int, *, stride: int = 1, dilation: int = 1) -> 
 
 def _enlarged(features: Tensor, like: Tensor) -> Tensor:
     """Interpolate bilinearly as two products of matrices, which is faster on a processor."""
-    rows, columns = map(_interpolation, features.shape[2:], like.shape[2:], strict=True)
+    sides = zip(features.shape[2:], like.shape[2:], strict=True)
+    rows, columns = (_interpolation(before, after, features.device) for before, after in sides)
     return rows.T @ (features @ columns)
 
 
 @cache
 @torch.inference_mode(mode=False)
-def _interpolation(before: int, after: int) -> Tensor:
-    return functional.interpolate(torch.eye(before)[None], after, mode="linear")[0]
+def _interpolation(before: int, after: int, device: torch.device) -> Tensor:
+    return functional.interpolate(torch.eye(before)[None], after, mode="linear")[0].to(device)
 
 
 class FewPixelConvolution(nn.Module):

@@ -16,6 +16,7 @@ from typing import NamedTuple
 import torch
 
 from hetertrain._task import Node
+from hetertrain._task.device import find_device
 from hetertrain_bench.harness import Results
 from hetertrain_bench.learning.federation.cases import Case
 from hetertrain_bench.learning.federation.records import Curve, Records, data_digest, recipe_digest
@@ -126,6 +127,7 @@ class Sides:
             "task_parameters": self._parameters | {"is_mixed": is_mixed},
             "learning_rate": rate,
             "evaluates_in_cloud": True,
+            "device": self._device,
         }
         return parse_scenario(
             {"name": "federation", "installed": True, "days": days, "learning": learning}
@@ -197,19 +199,29 @@ class Sides:
 
     @property
     def _terms(self) -> Results:
-        return {"data": data_digest(self.case.path)}
+        # A GPU rounds differently, so its runs are kept apart from the CPU's.
+        on_gpu = {} if self._device == "cpu" else {"device": self._device}
+        return {"data": data_digest(self.case.path)} | on_gpu
+
+    @cached_property
+    def _device(self) -> str:
+        return find_device(self.case.device)
 
     @cached_property
     def _task(self) -> FleetTask:
         torch.set_num_threads(1)
-        task = FleetTask(reference_of(self.case.task), self._parameters, self.seed, {})
+        task = FleetTask(
+            reference_of(self.case.task), self._parameters, self.seed, {}, device=self._device
+        )
         keep_freed_memory(task.layout.size)
         return task
 
     @cached_property
     def _test(self) -> FleetTask:
         parameters = self._parameters | {"part": "test"}
-        return FleetTask(reference_of(self.case.task), parameters, self.seed, {})
+        return FleetTask(
+            reference_of(self.case.task), parameters, self.seed, {}, device=self._device
+        )
 
 
 def at_steps(curve: Curve, steps: int) -> Results | None:

@@ -17,6 +17,7 @@ from torch.nn import functional
 
 from hetertrain import metrics
 from hetertrain._task import Node, Task
+from hetertrain._task.device import device_of, move
 from hetertrain_bench.fashion import DEBIAN_DIRECTORY, read_images
 from hetertrain_bench.learning.federation.networks import Segmenter, pretrained_resnet
 from hetertrain_bench.learning.month.tasks import read_rows
@@ -106,7 +107,7 @@ class DealtTask(Task):
     def evaluate(self, model: nn.Module, node: Node | None = None) -> dict[str, float]:
         """Measure the error on the chosen part of the held-out data."""
         del node
-        inputs, targets = getattr(self.data, self.parameters.part)
+        inputs, targets = move(getattr(self.data, self.parameters.part), device_of(model))
         return {"error": self.error(model, inputs, targets), "examples": len(targets)}
 
     def error(self, model: nn.Module, inputs: Tensor, targets: Tensor) -> float:
