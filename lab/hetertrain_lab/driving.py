@@ -30,6 +30,7 @@ from hetertrain_core.base.errors import TaskError
 from hetertrain_lab.built_in import BuiltInTask, arrived, num_arrived
 from hetertrain_lab.case import CASE_EXAMPLES, Case
 
+PACKAGE_FILES = ["data/driving.npz"]
 WINDOW_SECONDS = 10
 STRIDE_SECONDS = 2
 BATCH_EXAMPLES = 64

@@ -15,7 +15,10 @@ from hetertrain_core.releases.packages.task_imports import needed_versions
 from tests.compat.surface import Tree, arguments, breaks, parameters, shape, surface
 
 SNAPSHOT = Path(__file__).with_name("surface.json")
-ACCEPTED: list[str] = []
+ACCEPTED: list[str] = [
+    f"removed: hetertrain {command} --accept =sample_sent"
+    for command in ("job change", "job create", "job package", "try")
+]
 """The intended breaks. Each has an upgrade step in the changelog."""
 
 

@@ -7,6 +7,8 @@ from torch import nn
 
 from hetertrain import Task, read_frames, read_trips
 
+PACKAGE_FILES = ["car.dbc"]  # Vehicles get the code, and only these other files.
+
 
 def frames(node):
     dbc = Path(__file__).parent / "car.dbc"

@@ -149,6 +149,7 @@ class SignalTask(Task):
         """Read the node's logs and recordings with ``read_trips``, at the declared rate.
 
         DBC files are taken from the node's data directory and from the folder of the task's file.
+        List the latter in ``PACKAGE_FILES``, so that vehicles get them.
 
         Args:
             node: the node whose data is read.

@@ -7,10 +7,8 @@ the caller's side, which imports neither that nor torch.
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
@@ -18,6 +16,7 @@ from typing import Any
 
 from hetertrain._sandbox import stages
 from hetertrain._sandbox.sandbox import Sandbox
+from hetertrain._sandbox.unpacked_files import UnpackedFiles
 from hetertrain._task import Node
 from hetertrain._task.conversion import Conversion
 from hetertrain._task.failures import NO_NETWORK, without_remedy
@@ -25,17 +24,16 @@ from hetertrain._task.lightning_advice import DRAFT_MARK
 from hetertrain_core.base.acceptance import Finding, suspicion
 from hetertrain_core.base.bundles import own_bundle
 from hetertrain_core.base.errors import TaskError
-from hetertrain_core.base.folders import TASK_FILE
 from hetertrain_core.base.text import first_of, printable
 from hetertrain_core.evaluation.names import Direction
 from hetertrain_core.releases.packages import hub_files
+from hetertrain_core.releases.packages.private_files import refuse_secrets
 
 PROGRAM = "hetertrain_vehicle.dry_run.stages"
 FAILURE_CHARACTERS_MAX = 1500
 STATES_SHOWN = 20
 FETCH_SECONDS = 3600.0
 """Of each stage that may download: a full package at 2.5 Mbit/s."""
-PASS_FOLDER = "pass the folder"  # noqa: S105  # advice
 _NO_HUB = "Check the model's name, this machine's network and, for a gated model, HF_TOKEN"
 
 
@@ -116,6 +114,8 @@ class DryRunResult:
     """The stage, the cause, the task's line and a remedy, if it failed before the export."""
     is_certain: bool = True
     """Whether the failure is the task's, and not perhaps this machine's."""
+    lacks_file: bool = False
+    """Whether it has failed for a file that lies beside the task, and is not in the package."""
 
 
 def show_stage(stage: str) -> None:
@@ -166,10 +166,14 @@ def _judge(plan: DryRun, outcome: stages.StagesOutcome) -> DryRunResult:
         if (heads := answer.get("heads")) is not None:
             sys.stderr.write(f"Dry run: {_offset_text(heads)}\n")
         sys.stderr.writelines(f"Dry run: {printable(str(n))}\n" for n in answer.get("notes", ()))
+    if plan.code is not None and plan.source is not None:
+        unpacked = UnpackedFiles(plan.source, found.task or plan.task, plan.code)
+        if advice := unpacked.advice_on(cause):
+            cause, found = f"{without_remedy(cause)}. {advice}", replace(found, lacks_file=True)
+        else:
+            found = replace(found, findings=(*unpacked.findings(), *found.findings))
     if not cause:
         return found
-    if advice := _left_out(plan, cause):
-        cause = f"{without_remedy(cause)}. {advice}"
     failure = f"the dry run failed to {outcome.stage or 'start'}: {cause}"
     if not found.task:
         return replace(found, failure=failure, is_certain=outcome.is_certain)
@@ -193,26 +197,6 @@ def _offset_text(heads: Mapping[str, int]) -> str:
     )
 
 
-def _left_out(plan: DryRun, cause: str) -> str:
-    """Advise on a failure that names an unpacked neighbour of the task's file; else return ""."""
-    if plan.code is None or plan.source is None or not plan.source.is_file():
-        return ""
-    folder, code = plan.source.parent, re.escape(plan.code.name)
-    files = re.findall(rf"""(?:/{code}/|directory: '|DBC file )([^/'";:][^'";:]*)""", cause)
-    files += [each.partition(" ")[0] for each in files]
-    modules = re.findall(r"(?:task_unsupported: |No module named ')([\w.]+)", cause)
-    files += [each.replace(".", "/") + end for each in modules for end in (".py", "")]
-    for name in files:
-        with suppress(OSError):
-            if (folder / name).exists() and not (plan.code / name).exists():
-                rename = f", with the task in {TASK_FILE}" * (plan.source.name != TASK_FILE)
-                return printable(
-                    f"{name} lies beside {plan.source.name}, but only the modules that a file "
-                    f"imports are sent with it: {PASS_FOLDER} {folder} instead{rename}"
-                )
-    return ""
-
-
 def fetch_hub_files(
     plan: DryRun, on_stage: Callable[[str], object] = show_stage
 ) -> dict[str, Path]:
@@ -220,6 +204,7 @@ def fetch_hub_files(
     Return the hub files that it has used, by their names in a package.
 
     Raises:
+        PrivateFileError: one of the files holds a secret.
         TaskError: it does not work.
     """
     on_stage("fetching hub files, outside the sandbox")
@@ -233,7 +218,9 @@ def fetch_hub_files(
     if outcome.failure:
         cause = outcome.failure.replace(NO_NETWORK, _NO_HUB)[:FAILURE_CHARACTERS_MAX]
         raise TaskError(f"the task failed while its hub files were fetched: {printable(cause)}")
-    return dict(sorted(hub_files.recorded(log).items()))
+    fetched = dict(sorted(hub_files.recorded(log).items()))
+    refuse_secrets(fetched, "The task must do without this file of the hub's cache")
+    return fetched
 
 
 def _question(plan: DryRun) -> dict[str, Any]:

@@ -18,14 +18,16 @@ _KNOWN = frozenset(("hetertrain", "torch", *sys.stdlib_module_names))
 
 
 def is_signal_task(task: str, package: Path | None) -> bool | None:
-    """Follow the base classes of ``module:Class`` through a package's file and installed modules.
-    Return None if only running the code can tell.
+    """Follow the base classes of ``module:Class`` through a package's file or folder, and installed
+    modules. Return None if only running the code can tell.
     """
     module, _, name = task.partition(":")
     waiting = [(module, name)]
     try:
         with ExitStack() as stack:
-            root = package and zipfile.Path(stack.enter_context(zipfile.ZipFile(package)))
+            root: Traversable | None = package
+            if package is not None and not package.is_dir():
+                root = zipfile.Path(stack.enter_context(zipfile.ZipFile(package)))
             for _step in range(STEPS_MAX):
                 if not waiting:
                     return False

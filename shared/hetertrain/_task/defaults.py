@@ -10,9 +10,6 @@ from typing import Any
 
 from hetertrain._task.interface import Task
 
-DEFAULTS_SUFFIX = ".defaults.json"
-"""Ends the name of the file with those values, which lies beside the task's top-level module."""
-
 
 def with_defaults(task_class: type[Task], values: Mapping[str, Any]) -> type[Task]:
     """Return a subclass of the same name, whose parameters have these validated defaults."""

@@ -28,8 +28,8 @@ _NETWORK = {"socket", "ssl", "http", "urllib3", "httpx", "httpx2", "requests", "
 """Modules in which an ``OSError`` means a download; some fail at their certificates already."""
 NO_NETWORK = (
     "A vehicle's sandbox has no network. Give --hub-files with --task and --sample, to pack what "
-    "the task loads from Hugging Face or torch.hub. Put other files beside task.py, give that "
-    "package folder as --task, and load them from Path(__file__).parent"
+    "the task loads from Hugging Face or torch.hub. Put other files beside the task, list them "
+    "in PACKAGE_FILES, and load them from Path(__file__).parent"
 )
 _REMEDIES: dict[type[BaseException], str] = {
     ModuleNotFoundError: (
@@ -41,8 +41,8 @@ _REMEDIES: dict[type[BaseException], str] = {
         "libraries, and writes only to its working directory"
     ),
     FileNotFoundError: (
-        "Open data under node.data_directory. To send other files, give a package folder as "
-        "--task, and open them under Path(__file__).parent"
+        "Open data under node.data_directory. To send other files, list them in PACKAGE_FILES, "
+        "and open them under Path(__file__).parent"
     ),
 }
 

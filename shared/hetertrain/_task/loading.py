@@ -14,12 +14,18 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from hetertrain._task.defaults import DEFAULTS_SUFFIX, with_defaults
+from hetertrain._task.defaults import with_defaults
 from hetertrain._task.interface import MODEL_SEED, Task
 from hetertrain._task.lightning_advice import refuse_bare_module
 from hetertrain_core.base.bundles import own_bundle
 from hetertrain_core.base.errors import TaskError
-from hetertrain_core.base.folders import TASK_FILE, TASK_MODULE, is_script_folder, is_task_folder
+from hetertrain_core.base.folders import (
+    DEFAULTS_SUFFIX,
+    TASK_FILE,
+    TASK_MODULE,
+    is_script_folder,
+    is_task_folder,
+)
 from hetertrain_core.base.startup import fork_by_default
 
 if TYPE_CHECKING:

@@ -35,7 +35,7 @@ TASK_REFUSALS = {
     "release_differs": "A release would not be the model that vehicles evaluate.",
     "export_failed": "The cloud could not export the model.",
     "data_ambiguous": "A reader skips a sound file until an argument says how to read it.",
-    "sample_sent": "The package contains the sample, so every vehicle would get it.",
+    "file_unlisted": "The task names a file beside it that `PACKAGE_FILES` does not list.",
     "encoder_differs": "In `try`, one code stands for different classes on different vehicles.",
     "file_worse": "In `try`, a file of the trained model is clearly worse than the model.",
     "model_shared": "In `try`, all simulated vehicles train the same model object.",

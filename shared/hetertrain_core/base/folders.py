@@ -7,6 +7,9 @@ from importlib.machinery import all_suffixes
 from pathlib import Path
 
 TASK_MODULE, TASK_FILE = "task", "task.py"
+DEFAULTS_SUFFIX = ".defaults.json"
+"""Ends the name of a package's file with the parameters that decide its task's tensors. It lies
+beside the task's top-level module."""
 
 
 def is_task_folder(path: Path) -> bool:

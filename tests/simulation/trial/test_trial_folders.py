@@ -25,6 +25,8 @@ import os
 import torch
 from hetertrain import Task
 
+PACKAGE_FILES = ["car.dbc"]
+
 class Level(Task):
     headline_metric, headline_direction = "mse", "min"
 

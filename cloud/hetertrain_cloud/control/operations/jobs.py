@@ -35,6 +35,8 @@ from hetertrain_cloud.control.releases.released_versions import releases_of
 from hetertrain_cloud.decisions.lifecycle import ENDED
 from hetertrain_cloud.store.history import HistoryError
 from hetertrain_cloud.store.records.privacy_record import plan_of
+from hetertrain_core.base.errors import PrivateFileError
+from hetertrain_core.releases.packages.private_files import check_archive
 
 
 def create_job(
@@ -49,6 +51,7 @@ def create_job(
     with plane.database.read() as transaction:
         known = transaction.get(Job, new.name)
     _check_options(plane, new.specification)
+    _check_package(plane, new.specification, known)
     settled = initial_model.for_new_job(
         plane.stores, new.specification, known, must_check=new.check_model
     )
@@ -88,6 +91,7 @@ def change_job(
     _check_options(plane, wanted)
     seen = plane.database.find(Job, name)
     check_revision(if_match, seen.revision)
+    _check_package(plane, wanted, seen)
     settled = initial_model.for_change(plane.stores, wanted, seen)
     wanted = settled.specification
     _check_task(plane, settled, seen)
@@ -129,6 +133,16 @@ def _check_options(plane: ControlPlane, wanted: rules.JobSpecification) -> None:
     check_strategy(wanted.strategy_config())
     if wanted.privacy is not None:
         check_key_holder(plane.key_holders, wanted.privacy)
+
+
+def _check_package(plane: ControlPlane, wanted: rules.JobSpecification, known: Job | None) -> None:
+    """Refuse a new package with a secret, as the commands up to 0.10.0 can make one."""
+    is_new = known is None or known.specification.get("package") != wanted.package
+    if is_new and (package := plane.stores.package(wanted.package)) is not None:
+        try:
+            check_archive(package.file)
+        except PrivateFileError as error:
+            raise ProblemError(422, "private_file", str(error)) from error
 
 
 def _check_task(plane: ControlPlane, settled: SettledSpecification, known: Job | None) -> None:

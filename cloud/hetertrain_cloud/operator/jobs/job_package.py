@@ -19,7 +19,6 @@ from hetertrain_cloud.schemas.job_specification import JobSpecification
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.base.text import first_of, printable, size
 from hetertrain_core.protocol.topics import check_name
-from hetertrain_core.releases.packages.packages import locate
 from hetertrain_core.storage.database import store_errors
 from hetertrain_core.storage.files import sha256_of
 from hetertrain_core.storage.outputs import check_entries, replacing
@@ -63,9 +62,6 @@ def _is_never_own(_entry: Path) -> bool:
 
 def _check_before_dry_run(a: argparse.Namespace, specification: dict[str, Any]) -> None:
     check_entries(a.output, (FILES, REQUEST), _is_never_own)
-    source = locate(a.task)[0]
-    if source.is_dir() and a.output.resolve().is_relative_to(source.resolve()):
-        raise SettingsError(f"{source} is packed whole, so give an --output outside of it")
     if a.scaling is not None and not a.scaling.lower().endswith(".json"):
         raise SettingsError(
             "job package contacts no cloud, so --scaling needs a file: save it with hetertrain "

@@ -13,23 +13,21 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain._cli.progress import working
-from hetertrain._data.signal_task import dbc_files_in
 from hetertrain._sandbox.dry_run import DryRun, DryRunResult, fetch_hub_files, run_dry
-from hetertrain._sandbox.task_bases import is_signal_task
 from hetertrain._sandbox.task_process import INITIAL_MODEL
 from hetertrain._task import Node
 from hetertrain._task.conversion import Conversion
-from hetertrain._task.defaults import DEFAULTS_SUFFIX
 from hetertrain._task.private import origin_of
-from hetertrain_cloud.operator.jobs.requirements import declared_libraries
+from hetertrain_cloud.operator.jobs.requirements import REQUIREMENTS, declared_libraries
 from hetertrain_cloud.operator.releases.publishers import Keys
 from hetertrain_core.base.acceptance import Finding, refusal_text, sort_out
 from hetertrain_core.base.errors import FindingsError, SettingsError, TaskError, install_advice
+from hetertrain_core.base.folders import DEFAULTS_SUFFIX
 from hetertrain_core.base.systems import MACOS, require_linux, system_name
 from hetertrain_core.base.text import printable
 from hetertrain_core.evaluation.names import Direction
 from hetertrain_core.releases.files.compression import compressed_sizes
-from hetertrain_core.releases.packages.hub_files import check_no_token
+from hetertrain_core.releases.packages.package_outline import Libraries
 from hetertrain_core.releases.packages.packages import (
     files_of,
     import_root,
@@ -90,6 +88,7 @@ def prepare(
         CredentialError: nobody can sign it.
         FindingsError: the dry run has proven that the task is wrong.
         PlatformError: this system is neither Linux nor macOS.
+        PrivateFileError: the package would have a secret, or a part's state.
         SettingsError: PyTorch is not installed.
         TaskError: it does not work; the message says why.
     """
@@ -99,7 +98,7 @@ def prepare(
             f"--task builds the model here, which needs torch: {install_advice('vehicle')}"
         )
     source, module, class_name = locate(reference)
-    files, signer = files_of(source), Keys.here().signer(publisher)
+    files, signer = files_of(source, module), Keys.here().signer(publisher)
     imported = {
         "libraries": needed_libraries(files, module, class_name),
         "for_export": export_libraries(files, module, class_name) if exports else (),
@@ -108,10 +107,11 @@ def prepare(
     imported["requirements"] = libraries.requirements + needed_versions(files, module, class_name)
     libraries = libraries.model_copy(update=imported)
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in unchecked)
-    _settle(_check_folder(source, module, files, sample), accept)
+    _check_name(source, module)
     with tempfile.TemporaryDirectory(prefix="hetertrain-package-") as folder:
         code, scratch = Path(folder) / "code", Path(folder) / "scratch"
         package = Path(folder) / "package"
+        files |= _requirements_file(source, libraries, Path(folder))
         plan = DryRun(
             task=f"{module}:{class_name}",
             code=code,
@@ -125,7 +125,7 @@ def prepare(
             is_own_code=True,
             source=source,
         )
-        fetched = _hub_files(_without_texts(plan, from_cloud), source, files) if hub_files else {}
+        fetched = _hub_files(_without_texts(plan, from_cloud), source) if hub_files else {}
 
         def pack_and_dry_run(added: dict[str, Path]) -> DryRunResult:
             with working("Packing the task"):
@@ -146,8 +146,6 @@ def prepare(
             raise TaskError("parameters decide the tensors of a task that is not in the package")
         if found.conversion is not None:
             sys.stderr.writelines(f"{line}\n" for line in found.conversion.lines())
-        if is_signal_task(found.task, package):
-            _warn_of_dbc_files(source)
         _settle(found.findings, accept)
         if sample is None:
             sys.stderr.write("warning: without --sample, the task was not tried on any data\n")
@@ -187,32 +185,23 @@ def _warn_without_sandbox() -> None:
         )
 
 
-def _warn_of_dbc_files(source: Path) -> None:
-    """A DBC file may be confidential, so it is sent only as part of a folder."""
-    if source.is_file() and (found := dbc_files_in(source.parent)):
-        sys.stderr.write(
-            f"warning: {printable(found[0].name)} is not sent with {source.name}: give its folder "
-            "as --task, unless vehicles with CAN logs have it in their data directory\n"
-        )
-
-
-def _check_folder(
-    source: Path, module: str, files: Mapping[str, Path], sample: Path | None
-) -> list[Finding]:
-    """Refuse a folder that vehicles cannot import, and find a sample that would be sent in it."""
+def _check_name(source: Path, module: str) -> None:
+    """Refuse a task that vehicles cannot import."""
     if (top := module.partition(".")[0]) in sys.stdlib_module_names:
         raise TaskError(f"vehicles refuse a task named after Python's module {top}: rename it")
     is_plain = source.is_dir() and not (source / "__init__.py").exists()
     if is_plain and not module.isidentifier():
         raise TaskError(f"{source} is imported as a package: name it with letters, digits and _")
-    if (
-        source.is_dir()
-        and sample
-        and any(p.is_relative_to(sample.resolve()) for p in files.values())
-    ):
-        remedy = "Move the data out of it" + ", or give its task.py as --task" * is_plain
-        return [Finding("sample_sent", f"{source} is sent whole, with the sample {sample}", remedy)]
-    return []
+
+
+def _requirements_file(source: Path, libraries: Libraries, folder: Path) -> dict[str, Path]:
+    """Write the checked requirements; return the file by its name in the package. The task's own
+    file is not sent, because its URLs and index options may have passwords.
+    """
+    if not (own := source / REQUIREMENTS).is_file():
+        return {}
+    (folder / REQUIREMENTS).write_text("".join(f"{n}\n" for n in libraries.requirements), "utf-8")
+    return {own.relative_to(import_root(source)).as_posix(): folder / REQUIREMENTS}
 
 
 def _without_texts(plan: DryRun, from_cloud: Collection[str]) -> DryRun:
@@ -226,9 +215,8 @@ def _without_texts(plan: DryRun, from_cloud: Collection[str]) -> DryRun:
     return replace(plan, parameters={n: v for n, v in plan.parameters.items() if n not in texts})
 
 
-def _hub_files(plan: DryRun, source: Path, files: Mapping[str, Path]) -> dict[str, Path]:
+def _hub_files(plan: DryRun, source: Path) -> dict[str, Path]:
     """Download a task's hub files, and list them before they are signed."""
-    check_no_token(files.values())
     scratch = plan.scratch.with_name("fetching")
     with working("Fetching hub files"):
         fetched = fetch_hub_files(replace(plan, code=import_root(source), scratch=scratch))

@@ -16,7 +16,6 @@ from typing import Any
 from warnings import catch_warnings
 
 from hetertrain._sandbox.dry_run import (
-    PASS_FOLDER,
     DryRun,
     DryRunResult,
     fetch_hub_files,
@@ -24,10 +23,11 @@ from hetertrain._sandbox.dry_run import (
     run_dry_here,
 )
 from hetertrain._sandbox.sandbox import weaknesses
+from hetertrain._sandbox.unpacked_files import UNLISTED
 from hetertrain._task import Node
 from hetertrain_cloud.operator.jobs.requirements import declared_libraries
 from hetertrain_core.base.acceptance import Finding, suspicion
-from hetertrain_core.base.errors import TaskError
+from hetertrain_core.base.errors import PrivateFileError, TaskError
 from hetertrain_core.base.text import printable
 from hetertrain_core.releases.packages.hub_files import FLAG
 from hetertrain_core.releases.packages.packages import (
@@ -78,23 +78,24 @@ def dry_run_findings(
             parameters=parameters,
             node=node,
             exports=exports,
+            is_own_code=True,
         )
-        if reference.startswith(f"{IN_MEMORY}:"):
-            with exporter_silenced():
-                found = run_dry_here(plain, run_stages)
-        elif weak := weaknesses(allow_older_landlock=True):
+        is_here = reference.startswith(f"{IN_MEMORY}:")
+        if not is_here and (weak := weaknesses(allow_older_landlock=True)):
             text = f"the dry run did not use a vehicle's sandbox ({weak[0]})"
             findings.append(suspicion("sandbox_unavailable", text))
-            found = run_dry(plain)
+        if is_here:
+            with exporter_silenced():
+                found = run_dry_here(plain, run_stages)
         elif (found := _in_sandbox(plain, folder, original)).failure:
             sys.stderr.write("Dry run: retrying without the sandbox\n")
             if not (outside := run_dry(plain)).failure:
                 # A task that finds its own data may find a vehicle's, or be installed there.
-                is_proven = found.is_certain and (
-                    node.data_directory or PASS_FOLDER in found.failure
-                )
-                refusal = Finding("dry_run_failed", _refusal(reference, found.failure))
+                is_proven = found.is_certain and (node.data_directory or found.lacks_file)
+                why = ", which works only outside a sandbox" * (not found.lacks_file)
+                refusal = Finding("dry_run_failed", f"{REFUSED}{why}: {found.failure}")
                 findings.append(refusal.proven_if(is_proven))
+                findings += (each for each in found.findings if each.code == UNLISTED)
                 found = outside
     if found.failure:
         refusal = Finding("dry_run_failed", f"{REFUSED}: {found.failure}")
@@ -121,15 +122,6 @@ def exporter_silenced() -> Iterator[None]:
         logging.disable(level)
 
 
-def _refusal(reference: str, failure: str) -> str:
-    """Explain why a task works where it lies, and not as a package in the sandbox."""
-    if PASS_FOLDER in failure:
-        return f"{REFUSED}: {failure}"
-    text = f"{REFUSED}, which works only outside a sandbox: {failure}"
-    is_file = reference.partition(":")[0].endswith(".py")
-    return text + f". If it needs files that lie beside it, {PASS_FOLDER}" * is_file
-
-
 def _in_sandbox(plan: DryRun, folder: Path, original: Path | None) -> DryRunResult:
     if original is not None and plan.node is not None:
         plan = replace(plan, node=replace(plan.node, data_directory=original))
@@ -141,15 +133,15 @@ def _in_sandbox(plan: DryRun, folder: Path, original: Path | None) -> DryRunResu
             found = _packaged(plan, folder / "with-hub-files", fetched)
             found = replace(found, findings=(HUB_FILES, *found.findings))
     except (OSError, TaskError) as error:
-        return DryRunResult(failure=str(error))
+        return DryRunResult(failure=str(error), lacks_file=isinstance(error, PrivateFileError))
     return found
 
 
 def _packaged(plan: DryRun, folder: Path, hub_files: dict[str, Path]) -> DryRunResult:
     source, module, class_name = locate(plan.task)
-    with tempfile.NamedTemporaryFile() as file:
-        write_archive(file, files_of(source) | hub_files)
-        file.flush()
+    with tempfile.NamedTemporaryFile(delete_on_close=False) as file:
+        write_archive(file, files_of(source, module) | hub_files)
+        file.close()
         unpack_archive(Path(file.name), folder / "code")
     task = f"{module}:{class_name}"
     return run_dry(

@@ -23,7 +23,7 @@ SAMPLES_MAX = 50_000_000
 NO_TIME_ZONE = "Its date has no time zone, and is read as UTC."
 NEEDS_DBC = (
     "it holds raw CAN frames: give the DBC file that describes them. A SignalTask finds that file "
-    "in the data directory, or beside its code if the task is sent as a folder"
+    "in the data directory, or beside its code if PACKAGE_FILES lists it"
 )
 _PADDING = bytes(64)
 

@@ -8,21 +8,15 @@ libraries there. Only the documented layouts are relied on, and no library is im
 from __future__ import annotations
 
 import os
-import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-
-from hetertrain_core.base.errors import TaskError
 
 FLAG = "--hub-files"
 HUGGING_FACE, TORCH = ".hetertrain/huggingface", ".hetertrain/torch"
 """Folders of a package. They cannot be a task's own, whose hidden files are not packed."""
 _CHECKPOINTS = "hub/checkpoints"
 _CACHE_VARIABLES = ("HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "TRANSFORMERS_CACHE")
-_TOKEN = re.compile(rb"\b(?:(?:hf|hf_oauth|api_org)_[A-Za-z0-9]{30}|hf_jwt_eyJ)")
-"""The beginning of a user's, an OAuth or an organisation's token, or of a JSON Web Token."""
-_TEXT_BYTES_MAX = 1 << 20
 
 
 def use_packaged(code: Path | None) -> None:
@@ -77,17 +71,6 @@ def recorded(log: Path) -> dict[str, Path]:
                     for each in (path, *_index_files(hugging_face / repository, commit)):
                         found[f"{HUGGING_FACE}/{each.relative_to(hugging_face)}"] = each.resolve()
     return found
-
-
-def check_no_token(files: Iterable[Path]) -> None:
-    """Raise a ``TaskError`` if an access token is written into one of a task's files."""
-    for path in files:
-        with path.open("rb") as file:
-            if _TOKEN.search(file.read(_TEXT_BYTES_MAX)):
-                raise TaskError(
-                    f"{path} contains a Hugging Face token, which every vehicle would get: "
-                    "remove it, and set HF_TOKEN on this machine"
-                )
 
 
 def _index_files(repository: Path, commit: str) -> Iterator[Path]:

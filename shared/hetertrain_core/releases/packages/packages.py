@@ -17,7 +17,6 @@ import zipfile
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from importlib.machinery import all_suffixes
 from importlib.util import find_spec
 from itertools import chain
 from pathlib import Path, PurePosixPath
@@ -27,7 +26,6 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from hetertrain_core.base.bundles import BUNDLE_PREFIX
 from hetertrain_core.base.errors import CredentialError, FrameError, TaskError
 from hetertrain_core.base.folders import TASK_MODULE, is_script_folder
 from hetertrain_core.protocol.frames import (
@@ -46,7 +44,7 @@ from hetertrain_core.releases.packages.package_outline import (
     Libraries,
     Outline,
 )
-from hetertrain_core.releases.packages.task_imports import imported_files
+from hetertrain_core.releases.packages.task_files import TaskFiles
 from hetertrain_core.storage.files import sha256_of, sync, write_whole
 
 BYTES_MAX, FILES_MAX = 1 << 30, 4096
@@ -118,20 +116,22 @@ def import_root(source: Path) -> Path:
     return source if is_script_folder(source) else source.parent
 
 
-def files_of(source: Path) -> dict[str, Path]:
-    """Return the files of a folder, or a file with the neighbouring modules that it imports, by
-    their names in a package.
+def files_of(source: Path, module: str = "") -> dict[str, Path]:
+    """Return the files of a task's package by name, given what ``locate`` returns. They are its
+    code, its bundled libraries, and what it lists in ``PACKAGE_FILES``. A file's code is the
+    neighbouring modules that it imports, and a folder's is all that the folder has.
 
     Raises:
-        TaskError: it has no code, is too large or unreadable, or has a link in it.
+        PrivateFileError: one of them holds a secret, or lies in a state directory.
+        TaskError: it has no code, is too large or unreadable, needs a link, or its list is invalid.
     """
     try:
-        paths = sorted(imported_files(source) if source.is_file() else _visible_files(source))
-        _check_files(source, paths)
-        root = import_root(source)
+        around = TaskFiles(source, module)
+        files = around.chosen()
+        _check_sizes(str(source), {str(path): path.stat().st_size for path in files.values()})
+        return around.without_secrets(files)
     except OSError as error:
         raise TaskError(f"{source} cannot be packed: {error}") from error
-    return {path.relative_to(root).as_posix(): path for path in paths}
 
 
 def archive(source: Path) -> bytes:
@@ -175,31 +175,6 @@ def write_archive(
                     shutil.copyfileobj(file, entry, _BLOCK_BYTES)
     except OSError as error:
         raise TaskError(f"the task cannot be packed: {error}") from error
-
-
-def _visible_files(folder: Path) -> Iterator[Path]:
-    """Hidden files may be secrets, but a bundled library needs its own, such as ``.libs``."""
-    installed = {
-        record.parents[1] / line.rsplit(",", 2)[0].strip('"')
-        for place in ("", f"{BUNDLE_PREFIX}*/")
-        for record in folder.glob(f"{place}*.dist-info/RECORD")
-        for line in record.read_text("utf-8", "replace").splitlines()
-    }
-    for path in folder.rglob("*"):
-        parts = path.relative_to(folder).parts
-        is_hidden = any(part.startswith(".") for part in parts) and path not in installed
-        if not is_hidden and "__pycache__" not in parts and (path.is_symlink() or path.is_file()):
-            yield path
-
-
-def _check_files(source: Path, files: list[Path]) -> None:
-    folders = {folder for path in files for folder in path.parents} - {source, *source.parents}
-    for path in (*files, *sorted(folders)):
-        if path.is_symlink():
-            raise TaskError(f"{path} is a link: a package has files only")
-    if not any(path.suffix in all_suffixes() for path in files):
-        raise TaskError(f"{source} has no Python code: name the task's file, package or module")
-    _check_sizes(str(source), {str(path): path.stat().st_size for path in files})
 
 
 def _check_sizes(what: str, sizes: Mapping[str, int]) -> None:

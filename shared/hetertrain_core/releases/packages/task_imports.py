@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import ast
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import cache
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
 
@@ -37,17 +38,43 @@ def imported_files(source: Path) -> set[Path]:
     Raises:
         TaskError: one of them is not valid Python.
     """
-    root, found, waiting = source.parent, {source}, [source]
+    root = source.parent
     if root.name in INSTALLATIONS or source.suffix != ".py":
-        return found  # An installed module's neighbours are libraries, which vehicles install.
+        return {source}  # An installed module's neighbours are libraries, which vehicles install.
+    is_library = cache(_is_library)
+
+    def is_own(file: Path) -> bool:
+        return not is_library(root / file.relative_to(root).parts[0].removesuffix(".py"))
+
+    return _with_imports({source}, root, is_own)
+
+
+def imported_within(
+    folder: Path, root: Path, modules: Iterable[str], bundled: Container[Path]
+) -> set[Path]:
+    """Return the Python files in a folder that importing ``modules`` from ``root`` may run,
+    without those that are ``bundled``.
+
+    Raises:
+        TaskError: one of them is not valid Python.
+    """
+
+    def is_own(file: Path) -> bool:
+        return file.is_relative_to(folder) and file not in bundled
+
+    first = {file for name in modules for file in _files(root, name) if is_own(file)}
+    return _with_imports(first, root, is_own)
+
+
+def _with_imports(found: set[Path], root: Path, is_own: Callable[[Path], bool]) -> set[Path]:
+    waiting = list(found)
     while waiting:
         path = waiting.pop()
         package = ".".join(path.relative_to(root).parent.parts)
-        for name in _imports(_parse(path), package):
-            new = {file for file in _files(root, name) if file not in found}
-            if new and not _is_library(root / name.partition(".")[0]):
-                found |= new
-                waiting += new
+        for name in _imports(parse_module(path), package):
+            new = {file for file in _files(root, name) if file not in found and is_own(file)}
+            found |= new
+            waiting += new
     return found
 
 
@@ -116,7 +143,7 @@ def _follow(
         stem, parent = name.replace(".", "/"), name.rpartition(".")[0]
         waiting.append(parent)
         if path := files.get(f"{stem}/__init__.py") or files.get(f"{stem}.py"):
-            body, package = _parse(path).body, name if path.name == "__init__.py" else parent
+            body, package = parse_module(path).body, name if path.name == "__init__.py" else parent
             waiting += _certain_imports(body, package)
             classes += [(each, package) for each in body if isinstance(each, ast.ClassDef)]
     return classes
@@ -139,11 +166,19 @@ def _certain_imports(body: list[ast.stmt], package: str) -> Iterator[str]:
             return
 
 
-def _parse(path: Path) -> ast.Module:
+def parse_module(path: Path) -> ast.Module:
+    """Return a file's syntax tree, or raise a ``TaskError`` if it is not valid Python."""
     try:
         return ast.parse(path.read_bytes(), path.name)
     except (SyntaxError, ValueError) as error:
         raise TaskError(f"{path} cannot be imported: {type(error).__name__}: {error}") from error
+
+
+def running_parts(node: ast.AST) -> list[ast.AST]:
+    """Return a node's children, without the blocks that an imported module never runs."""
+    if isinstance(node, ast.If) and ast.unparse(node.test) in _NEVER_TRUE:
+        return list(node.orelse)
+    return list(ast.iter_child_nodes(node))
 
 
 def _imports(tree: ast.AST, package: str) -> Iterator[str]:
@@ -151,10 +186,7 @@ def _imports(tree: ast.AST, package: str) -> Iterator[str]:
     waiting: list[ast.AST] = [tree]
     while waiting:
         node = waiting.pop()
-        if isinstance(node, ast.If) and ast.unparse(node.test) in _NEVER_TRUE:
-            waiting += node.orelse
-            continue
-        waiting += ast.iter_child_nodes(node)
+        waiting += running_parts(node)
         for name in _names(node):
             with suppress(ImportError):  # A relative import beyond the top fails when it is run.
                 yield resolve_name(name, package)
@@ -189,7 +221,7 @@ def _files(folder: Path, name: str) -> Iterator[Path]:
 
 def _exported(path: Path) -> list[str]:
     """Return a package's ``__all__``, whose submodules ``import *`` loads."""
-    for node in _parse(path).body if path.is_file() else ():
+    for node in parse_module(path).body if path.is_file() else ():
         match node:
             case ast.Assign(targets=[ast.Name(id="__all__")], value=value):
                 with suppress(ValueError, TypeError):

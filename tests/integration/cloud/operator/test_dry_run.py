@@ -163,17 +163,57 @@ def test_a_token_in_the_code_is_not_sent_with_hub_files(plan, create):
         create(Cloud(), made, hub_files=True)
 
 
-@pytest.mark.parametrize("file", ["task.py", "__init__.py"])
-def test_a_folder_is_not_sent_with_its_sample(plan, create, tmp_path, file):
-    made, _ = plan("pass")
-    (tmp_path / file).touch()
+@slow
+@pytest.mark.forks_tasks
+def test_a_working_folder_sends_no_sample_state_or_password_of_an_index(plan, create, tmp_path):
+    (made, _), cloud = plan("pass"), Cloud()
+    (made.code / "mine.py").rename(tmp_path / "task.py")
     (made.node.data_directory / "trip.csv").touch()
-    with pytest.raises(TaskError, match=r"(?s)Move the data out.*--accept sample_sent"):
-        create(Cloud(), made, task=str(tmp_path), sample=made.node.data_directory)
+    (tmp_path / "requirements.txt").write_text("-i https://anna:phrase@index.invalid\nnumpy")
+
+    create(cloud, made, task=f"{tmp_path}:Mine")  # The publisher's keys are in that folder too.
+
+    sent = zipfile.ZipFile(io.BytesIO(cloud.sent[0]))
+    assert sent.namelist() == [".hetertrain/outline.json", "task.py", "requirements.txt"]
+    assert sent.read("requirements.txt") == b"numpy\n"
+
+
+READS_WITH_DATA = """
+def examples(self, node):
+    file = pathlib.Path(__file__).with_name("count.txt")
+    return int(file.read_text()) if file.exists() else 32
+"""
+
+
+@slow
+@pytest.mark.forks_tasks
+def test_a_file_that_no_stage_misses_must_be_listed_too(plan, create):
+    (made, _), cloud = plan(READS_WITH_DATA), Cloud()
+    (made.code / "count.txt").write_text("32")
+
+    with pytest.raises(FindingsError, match="--accept file_unlisted"):
+        create(cloud, made)
+    findings = dry_run_findings(f"{made.code / 'mine.py'}:Mine", {}, made.node)
+
+    assert cloud.sent == []
+    assert [each.code for each in findings if each.is_error] == ["file_unlisted"]
+
+
+@slow
+def test_a_secret_in_a_hubs_cache_is_not_sent(plan, create, tmp_path, monkeypatch):
+    made, _ = plan("os.path.exists(os.environ['TORCH_HOME'] + '/hub/checkpoints/line.pth')")
+    monkeypatch.setenv("TORCH_HOME", str(tmp_path))
+    (tmp_path / "hub" / "checkpoints").mkdir(parents=True)
+    (tmp_path / "hub/checkpoints/line.pth").symlink_to(publishers.Keys.here().folder / "anna.key")
+
+    with pytest.raises(TaskError) as raised:
+        create(Cloud(), made, hub_files=True)
+    assert raised.value.code == "private_file"
 
 
 def test_more_than_a_gibibyte_is_refused_before_any_code_runs(plan, create):
     made, _ = plan("raise SystemExit")
+    (made.code / "task.py").write_text("PACKAGE_FILES = ['weights.bin']")
     with (made.code / "weights.bin").open("wb") as file:
         file.truncate(1 << 30)
     with pytest.raises(TaskError, match=r"more than 1024 MiB.*weights\.bin"):
@@ -391,9 +431,9 @@ def test_a_download_at_build_time_is_told_to_go_into_the_package(plan):
         body = f"def model(self, node):\n    torch.hub.load_state_dict_from_url({url!r})  # here"
         made, place = plan(body, node=None)
         failure = run_dry(made).failure
-    assert all(
-        part in failure for part in (place, "no network", "package folder", "--hub-files")
-    ), failure
+    assert all(part in failure for part in (place, "no network", "PACKAGE_FILES", "--hub-files")), (
+        failure
+    )
 
 
 @slow
@@ -482,7 +522,7 @@ serve(work)
     ],
 )
 @pytest.mark.forks_tasks
-def test_a_file_that_needs_its_neighbour_is_told_to_pass_the_folder(tmp_path, line):
+def test_a_file_that_needs_its_neighbour_is_told_the_line_that_lists_it(tmp_path, line):
     imports = "from pathlib import Path; from hetertrain._data.logs.files import dbc_paths"
     (tmp_path / "task.py").write_text(f"{imports}; {line}")
     (tmp_path / "car.dbc").touch()
@@ -490,8 +530,21 @@ def test_a_file_that_needs_its_neighbour_is_told_to_pass_the_folder(tmp_path, li
     (finding,) = dry_run_findings(str(tmp_path / "task.py"), {}, Node(id="car"))
     warning = finding.text
     assert finding.is_error
-    assert f"pass the folder {tmp_path} instead" in warning
+    assert f'PACKAGE_FILES = ["{"car.dbc" if "dbc" in line else "frames.py"}"]' in warning
     assert "__file__" not in warning
+
+
+@slow
+@pytest.mark.forks_tasks
+def test_try_misses_an_unlisted_file_on_a_machine_without_a_sandbox_too(plan, monkeypatch):
+    made, _ = plan("open(__file__.replace('mine.py', 'count.txt')).close()")
+    (made.code / "count.txt").touch()
+    monkeypatch.setattr("hetertrain_lab.trial.checks.dry_run.weaknesses", lambda **_: ["none"])
+
+    findings = dry_run_findings(f"{made.code / 'mine.py'}:Mine", {}, Node(id="car"))
+
+    (error,) = (each for each in findings if each.is_error)
+    assert 'PACKAGE_FILES = ["count.txt"]' in error.text
 
 
 COUNTS = """

@@ -34,7 +34,6 @@ def refusal(tmp_path, monkeypatch, capsys):
         ("wrong.toml", "", "the job is invalid: priority"),
         ("", "--scaling distances", "--scaling needs a file"),
         ("private.toml", "--initial-model job:old", "GET /api/v1/initial-models/job:old"),
-        ("", "--output fuel/dist", "give an --output outside of it"),
     ],
 )
 def test_a_refusal_names_its_remedy_and_writes_nothing(refusal, file, flags, text):

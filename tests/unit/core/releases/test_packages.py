@@ -63,7 +63,7 @@ def test_an_archive_is_the_same_bytes_each_time_and_comes_back_whole(tmp_path: P
     unpack_archive(content, tmp_path / "there")
     found = [path.relative_to(tmp_path / "there") for path in (tmp_path / "there").rglob("*.*")]
     assert found == [Path("task/__init__.py")]
-    (tmp_path / "task" / "link").symlink_to("/etc/passwd")
+    (tmp_path / "task" / "link.py").symlink_to("/etc/passwd")
     with pytest.raises(TaskError, match="is a link"):
         archive(tmp_path / "task")
 

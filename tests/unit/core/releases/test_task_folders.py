@@ -37,7 +37,7 @@ def imports(monkeypatch):
     ("name", "line", "other", "module"),
     [
         ("my-task.v2", "import lenses", "lenses.py", "task"),
-        ("json", "from json import loads", "weights.bin", "task"),
+        ("json", "from json import loads; PACKAGE_FILES = ['w.bin']", "w.bin", "task"),
         ("seeing", "from . import lenses", "lenses.py", "seeing.task"),
         ("seeing", "import seeing.lenses", "lenses.py", "seeing.task"),
         ("seeing", "", "__init__.py", "seeing.task"),

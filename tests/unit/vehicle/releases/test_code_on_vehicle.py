@@ -41,6 +41,7 @@ class Car:
 
     def assign(self, code, backbone=b"") -> str:
         (self.folder / "task" / "__init__.py").write_text(code)
+        (self.folder / "task" / "task.py").write_text("PACKAGE_FILES = ['backbone.pt']")
         (self.folder / "task" / "backbone.pt").write_bytes(backbone)
         (self.folder / "task" / "more.py").write_text(code)
         content = publish(archive(self.folder / "task"), "anna", ANNA, LIST)

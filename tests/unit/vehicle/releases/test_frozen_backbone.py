@@ -43,7 +43,7 @@ class Cloud:
     def __init__(self, folder) -> None:
         self.folder, self.code, self.earlier = folder, folder / "task", []
         self.code.mkdir(parents=True)
-        (self.code / "__init__.py").write_text("A = 1")
+        (self.code / "__init__.py").write_text("PACKAGE_FILES = ['backbone.pt']")
         (self.code / "backbone.pt").write_bytes(weights_file("checkpoint"))
         self.package = publish(archive(self.code), "anna", ANNA, LIST)
 

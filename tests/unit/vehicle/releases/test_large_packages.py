@@ -25,7 +25,7 @@ SIZE = 6_000_000
 
 def make_package(folder, code="A = 1", size_bytes=SIZE, random_bytes=SIZE, **needed):
     (folder / "code").mkdir(exist_ok=True)
-    (folder / "code" / "task.py").write_text(code)
+    (folder / "code" / "task.py").write_text(f"PACKAGE_FILES = ['weights.bin']\n{code}")
     with (folder / "code" / "weights.bin").open("wb") as file:
         file.write(Random(0).randbytes(random_bytes))
         file.truncate(size_bytes)
@@ -145,7 +145,7 @@ def test_unchanged_weights_count_against_no_budget_again(tmp_path):
     Trip(make_package(tmp_path), tier="t3").live(35)
     budgets = {"disk_mib": 13, "megabytes_per_month": {"any": 1}}
     trip = Trip(make_package(tmp_path, "A = 2"), 2, **budgets).live(10)
-    assert (trip.choice.code / "task.py").read_text() == "A = 2"
+    assert (trip.choice.code / "task.py").read_text().splitlines()[1:] == ["A = 2"]
     assert trip.num_bytes < 2 * FIRST_BYTES
     assert not list((trip.settings.directory / "bases").iterdir())
 

@@ -13,6 +13,7 @@ from hetertrain_cloud.store.file_store import FileStore, store_file
 from hetertrain_core.base.errors import StoreError, TaskError
 from hetertrain_core.releases.files.difference import pack_file
 from hetertrain_core.releases.files.ways import BASE_BYTES_MIN, Way, choose_ways, span_name
+from hetertrain_core.releases.packages.private_files import refuse_secrets
 from hetertrain_core.releases.release import FILES_MAX, ReleaseFile, files_of
 from hetertrain_core.storage.files import sha256_of
 
@@ -37,6 +38,7 @@ class Packing:
 
         Raises:
             OSError, StoreError: the disk is full or broken.
+            PrivateFileError: the task has exported a secret.
             TaskError: the task has exported nothing, or more than plain files.
         """
         self._store, self._earlier, self._work = store, earlier, exported.parent / "packed"
@@ -46,6 +48,7 @@ class Packing:
         for path in sorted(exported.iterdir()):
             if not path.is_file() or path.is_symlink():
                 raise TaskError(f"the task exports {path.name}, which is not a plain file")
+            refuse_secrets({path.name: path}, "Leave it out of the task's export")
             plain = store_file(path, store)
             self.files[path.name] = ReleaseFile(sha256=plain, bytes=path.stat().st_size)
         if not self.files:
