@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -18,12 +19,39 @@ from hetertrain_core.base.errors import LayoutError, SettingsError, TrainError
 from hetertrain_core.learning.layout import Array, ParameterLayout, Role, check_patterns, matches
 
 Arrays = Mapping[str, Array]
+Tensors = Mapping[str, Any]
+"""What users give: NumPy's arrays, or PyTorch's tensors on any device."""
 LAYOUT_KEY = "hetertrain-layout"
 """In a file's metadata: the layout, as JSON."""
 _PATTERNS_KEY = "hetertrain-patterns"
 """What release 9092b99 wrote in its place: the patterns of buffers and of local arrays."""
 HEADLINE_KEY = "hetertrain-headline"
 """And what its task declares of the headline metric: name and direction, or null."""
+
+
+def to_numpy(values: Any) -> Any:
+    """Return a PyTorch tensor as an array in main memory, and anything else as it is.
+
+    A tensor on the CPU is not copied. NumPy lacks bfloat16, which therefore becomes float32.
+    """
+    if not hasattr(values, "detach"):
+        return values
+    values = values.detach().cpu()
+    return (values.float() if "bfloat16" in str(values.dtype) else values).numpy()
+
+
+def as_arrays(tensors: Tensors) -> dict[str, Array]:
+    """Return a user's model as NumPy arrays.
+
+    Raises:
+        LayoutError: its arrays have no names.
+    """
+    if not hasattr(tensors, "keys"):
+        raise LayoutError(
+            f"arrays need names, and a {type(tensors).__name__} has none: give a dict, as "
+            '{f"w{i}": array for i, array in enumerate(arrays)}'
+        )
+    return {name: np.asarray(to_numpy(tensors[name])) for name in tensors}
 
 
 def layout_of_arrays(
@@ -34,14 +62,10 @@ def layout_of_arrays(
     Raises:
         LayoutError: an array is neither floating nor integer, or there is no parameter.
     """
-    if not hasattr(arrays, "keys"):
-        raise LayoutError(
-            f"arrays need names, and a {type(arrays).__name__} has none: give a dict, as "
-            '{f"w{i}": array for i, array in enumerate(arrays)}'
-        )
+    arrays = as_arrays(arrays)
     check_patterns("buffers", buffers, arrays)
     check_patterns("local", local, arrays)
-    in_order = {name: np.asarray(arrays[name]) for name in sorted(arrays)}
+    in_order = {name: arrays[name] for name in sorted(arrays)}
     parameters = {name for name in arrays if not matches(name, buffers)}
     layout = ParameterLayout.of(in_order, parameters, local)
     if not any(place.role is Role.PARAMETER and place.size for place in layout.places):
@@ -88,12 +112,13 @@ def _check_numbers(name: str, array: Array, *, is_integer: bool) -> None:
 
 
 def save_initial(
-    arrays: Arrays, path: Path | str, *, buffers: Sequence[str] = (), local: Sequence[str] = ()
+    arrays: Tensors, path: Path | str, *, buffers: Sequence[str] = (), local: Sequence[str] = ()
 ) -> None:
     """Write the initial model for a job whose nodes run their own training loops.
 
     Args:
-        arrays: the model as NumPy arrays by name. Their values become version 0.
+        arrays: the model by name, as NumPy arrays or as PyTorch tensors on any device. Their values
+            become version 0.
         path: the safetensors file to write.
         buffers: name patterns of arrays that are not trained by gradients. Every node must pass the
             same patterns to ``join``.
@@ -113,6 +138,7 @@ def save_initial(
 
         save_initial({"w": np.zeros(3)}, "initial.safetensors")
     """
+    arrays = as_arrays(arrays)
     layout = layout_of_arrays(arrays, buffers, local)
     check_arrays(layout, arrays)
     write_initial(path, layout, arrays)

@@ -30,6 +30,7 @@ from typing import Any, Literal
 
 import numpy as np
 
+from hetertrain._arrays import to_numpy
 from hetertrain._metrics import ambiguities, box_conventions, boxes
 from hetertrain._metrics import masks as pixels
 from hetertrain_core.base.errors import TrainError
@@ -519,9 +520,7 @@ def _is_finite(frame: boxes.Boxes) -> bool:
 
 def _array(name: str, values: Any) -> pixels.Array:
     """Return values as an array of their own type, without a copy if they are in main memory."""
-    if hasattr(values, "detach"):
-        values = values.detach().cpu()
-        values = (values.float() if "bfloat16" in str(values.dtype) else values).numpy()
+    values = to_numpy(values)
     is_array = isinstance(values, np.ndarray) and values.dtype.kind in "biuf"
     found: pixels.Array = np.atleast_1d(values) if is_array else _numbers(name, values)
     return found
@@ -530,9 +529,9 @@ def _array(name: str, values: Any) -> pixels.Array:
 def _numbers(name: str, values: Any, unusable: float = nan) -> Floats:
     """Copy values as float64, with ``unusable`` for each that cannot be pooled."""
     try:
-        if hasattr(values, "detach"):
-            values = values.detach().cpu().double().numpy()
-        found = np.atleast_1d(np.asarray(values, np.float64))
+        if isinstance(values, list | tuple):  # Of a loop's results, such as each example's score.
+            values = [to_numpy(each) for each in values]
+        found = np.atleast_1d(np.asarray(to_numpy(values), np.float64))
     except (TypeError, ValueError, RuntimeError) as error:  # the last is torch's
         raise TrainError(f"{name} takes a tensor, an array or a list of numbers") from error
     return np.where(np.abs(found) <= pooling.MAGNITUDE_MAX, found, unusable)

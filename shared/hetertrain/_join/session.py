@@ -29,7 +29,7 @@ from typing import Any, Self, SupportsFloat
 
 import numpy as np
 
-from hetertrain._arrays import Arrays, check_arrays, layout_of_arrays
+from hetertrain._arrays import Tensors, as_arrays, check_arrays, layout_of_arrays, to_numpy
 from hetertrain._join.agent_process import END_SECONDS, AgentProcess
 from hetertrain._task.failures import message_of, summarise
 from hetertrain._task.redaction import redacted_message
@@ -54,8 +54,9 @@ class Checkpoint:
     """The model and the instructions that a ``Session`` yields for one iteration of a loop."""
 
     arrays: dict[str, Array]
-    """The whole model as NumPy arrays by name, in the dtypes that ``join`` was given. The values
-    are the fleet's newest version plus this node's local progress. The loop may modify them."""
+    """The whole model as NumPy arrays by name, in the dtypes that ``join`` was given, with float32
+    for bfloat16. The values are the fleet's newest version plus this node's local progress. The
+    loop may modify them."""
     version: int
     """The version of the fleet's model that ``arrays`` are based on. With ``wants_metrics``, it may
     be older than the previous checkpoint's."""
@@ -81,7 +82,7 @@ class Checkpoint:
 
 def join(
     job: str,
-    initial_arrays: Arrays,
+    initial_arrays: Tensors,
     *,
     config: Path | str | None = None,
     buffers: Sequence[str] = (),
@@ -95,9 +96,9 @@ def join(
 
     Args:
         job: the job's name.
-        initial_arrays: the model as NumPy arrays by name, which define the names, shapes and
-            dtypes. Only the values of ``local`` arrays are used, because the cloud provides version
-            0.
+        initial_arrays: the model by name, as NumPy arrays or as PyTorch tensors on any device. They
+            define the names, shapes and dtypes. Only the values of ``local`` arrays are used,
+            because the cloud provides version 0.
         config: the settings file of the agent, the process that connects this node to the fleet.
         buffers: name patterns of arrays that are not trained by gradients, such as
             ``["*.running_mean"]``. All nodes must give the same patterns.
@@ -150,7 +151,7 @@ class Session:
 
     def __init__(
         self,
-        initial_arrays: Arrays,
+        initial_arrays: Tensors,
         *,
         buffers: Sequence[str],
         local: Sequence[str],
@@ -158,13 +159,14 @@ class Session:
         timeout_seconds: float | None,
         agent: AgentProcess,
     ) -> None:
+        initial_arrays = as_arrays(initial_arrays)
         self._own_layout = self._layout = layout_of_arrays(initial_arrays, buffers, local)
         """The second becomes the job's, whose order and roles may be a task's."""
         self._initial = dict(initial_arrays)
         """Until the job says which arrays do not travel."""
         self._differing: tuple[str, ...] = ()
         self._parameters: str | None = None
-        self._dtypes = {name: np.asarray(array).dtype for name, array in initial_arrays.items()}
+        self._dtypes = {name: array.dtype for name, array in initial_arrays.items()}
         self._local = {
             place.name: np.array(initial_arrays[place.name])
             for place in self._layout.places
@@ -297,13 +299,13 @@ class Session:
 
     def publish(
         self,
-        arrays: Arrays,
+        arrays: Tensors,
         *,
         examples: int,
         steps: int,
         metrics: Mapping[str, SupportsFloat] | None = None,
         evaluated_examples: int | None = None,
-        loss: float | None = None,
+        loss: SupportsFloat | None = None,
     ) -> None:
         """Answer the current checkpoint with the trained arrays, or with the requested metrics.
 
@@ -312,7 +314,7 @@ class Session:
 
         Args:
             arrays: the whole model, with the names and shapes given to ``join``. Floats may have
-                any precision.
+                any precision, and PyTorch's tensors may be on any device.
             examples: the number of the node's training examples, at least 1. It determines the
                 weight of the node's updates.
             steps: the number of optimiser steps since the checkpoint; may be 0.
@@ -340,11 +342,13 @@ class Session:
             raise TrainError(
                 f"publish takes evaluated_examples >= 0, got {evaluated_examples}"
             ).data_free()
+        loss = None if loss is None else float(np.asarray(to_numpy(loss)).item())
         if loss is not None and not math.isfinite(loss):
             raise TrainError(
                 f"the loss is {loss}: lower the learning rate, or check the data"
             ).data_free()
-        check_arrays(self._own_layout, arrays)
+        plain = as_arrays(arrays)
+        check_arrays(self._own_layout, plain)
         if order.measures:
             metrics = {} if metrics is None else metrics
             found = check_metrics(metrics)
@@ -353,7 +357,6 @@ class Session:
             )
             self._report(steps=0, examples=int(examples), metrics=found, counted=counted)
             return
-        plain = {name: np.asarray(array) for name, array in arrays.items()}
         _, self._integers = self._layout.flatten(plain, pipe.vector)
         self._local = {name: np.array(plain[name]) for name in self._local}
         self._report(steps=int(steps), examples=int(examples), loss=loss)
@@ -371,7 +374,7 @@ class Session:
         report = Trained(
             steps=steps,
             seconds=time.monotonic() - self._began,
-            loss=None if loss is None else float(loss),
+            loss=loss,
             integers=tuple(int(i) for i in self._integers),
             metrics=metrics or {},
             statistics=statistics_of(metrics or {}),
