@@ -150,10 +150,11 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         description="niceness of the trainer process; higher means lower CPU priority",
     )
     trainer_memory_mib: int | None = Field(
-        None, ge=64, description="memory limit of the trainer; unset: no limit"
+        None, ge=64, description="memory limit of the trainer, also on its GPU; unset: no limit"
     )
     trainer_device: str = Field(
-        "auto", description="device to train on: auto, cpu, cuda, or cuda:1"
+        "auto",
+        description="device to train on: cpu, cuda, cuda:1, or auto for a GPU where it works",
     )
     trainer_threads: int = Field(
         1, ge=1, le=1024, description="number of the trainer's compute threads"
@@ -227,7 +228,8 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         None,
         gt=0,
         le=1,
-        description="share of one core that the trainer may use, enforced by pauses between steps",
+        description="share of one core, and of its GPU's time, that the trainer may use, enforced "
+        "by pauses between steps",
     )
     share_position: bool = Field(
         False,

@@ -56,8 +56,15 @@ _SYSTEM = (
     *("/usr", "/lib", "/lib64", "/bin", "/sys/devices/system", "/sys/fs/cgroup", "/proc/self"),
     *("/proc/cpuinfo", "/proc/meminfo", "/proc/stat", "/proc/sys/kernel", "/etc/ld.so.cache"),
     *("/etc/localtime", "/etc/passwd", "/etc/group", "/etc/nsswitch.conf", "/dev/random"),
+    "/sbin/ldconfig",  # Triton runs it to find the driver's library.
 )
 _DEVICES = ("/dev/null", "/dev/zero", "/dev/urandom", "/dev/shm", "/dev/dri")  # noqa: S108
+_CACHES = {
+    "CUDA_CACHE_PATH": "cuda",
+    "TRITON_CACHE_DIR": "triton",
+    "TORCHINDUCTOR_CACHE_DIR": "inductor",
+}
+"""Where compilers keep their kernels. An inherited value would name a folder that is closed."""
 _CAUSES_MAX, _ENTRIES_MAX = 8, 10_000
 """How many chained exceptions, and entries of the data directory, ``explain`` examines."""
 _SQLITE_ERRORS = ("readonly database", "unable to open database")
@@ -91,7 +98,10 @@ def kernel_refusal(*, allow_older_landlock: bool) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sandbox:
-    """What a process may use beside its own libraries."""
+    """What a process may use beside its own libraries, and beside the machine's GPU.
+
+    Every sandbox opens the GPU's devices, the driver's files and the system's compilers.
+    """
 
     reads: tuple[Path, ...]
     scratch: Path
@@ -200,6 +210,9 @@ def _move_into(scratch: Path) -> None:
     os.chdir(scratch)
     for name in ("HOME", "XDG_CACHE_HOME", "TORCH_HOME"):
         os.environ[name] = str(scratch)
+    os.environ.update({name: str(scratch / "kernels" / each) for name, each in _CACHES.items()})
+    # Otherwise ``torch.compile`` starts a process with its own PyTorch for each core.
+    os.environ.setdefault("TORCHINDUCTOR_COMPILE_THREADS", "1")
     if len(bytes(scratch)) <= _TMPDIR_BYTES_MAX:
         os.environ["TMPDIR"] = str(scratch)
     elif sys.platform == "linux":

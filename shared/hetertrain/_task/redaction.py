@@ -20,9 +20,15 @@ WITHHELD = "message withheld without share_log"
 _MACHINE_FAULTS = {
     r"CUDA out of memory": "CUDA out of memory",
     r"shared memory": "out of shared memory",
-    r"out of memory|allocate memory|unable to allocate|bad_alloc": "out of memory",
+    r"out of memory|allocate memory|unable to allocate|bad_alloc|_ALLOC_FAILED": "out of memory",
     r"could not create a primitive descriptor": "could not create a primitive descriptor",
     r"could not create a primitive": "could not create a primitive",
+    r"device-side assert|cudaErrorAssert": "CUDA error: a label or another index is out of range",
+    r"no kernel image is available": "CUDA error: this PyTorch has no kernels for the GPU",
+    r"NVIDIA driver|No CUDA GPUs|cudaGetDeviceCount|CUDA driver init": "CUDA does not start",
+    r"from the 'CUDA' backend|_cuda\" not implemented": "an operation has no CUDA kernel",
+    r"device type for generator": "a random generator is on another device",
+    r"find C compiler|working triton install": "torch.compile needs Triton and a C compiler",
     r"CUDA error|(?-i:\bCU[A-Z]+_STATUS_)": "CUDA error",
     r"DataLoader worker \(pid": "a DataLoader worker has died",
     r"DataLoader timed out": "DataLoader timed out",
@@ -68,6 +74,12 @@ def machine_fault(error: BaseException) -> str:
         if isinstance(cause, MemoryError):
             return "out of memory"
     return ""
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Tell whether the memory of the machine or of its GPU has run out."""
+    fault = machine_fault(error)
+    return "out of memory" in fault or fault == "could not create a primitive"
 
 
 def _request_in(message: str) -> str:

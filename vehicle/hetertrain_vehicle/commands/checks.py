@@ -222,6 +222,11 @@ def _check_step(settings: VehicleSettings, code: Path | None, seconds: float) ->
         trial = try_on_vehicle(settings, code, steps=1, seconds=seconds, is_brief=True)
     except TaskError as error:
         cause = without_remedy(str(error))
+        if _trains_only_on_cpu(settings, code, seconds, error):
+            advice = "correct that, because the vehicle otherwise trains this task on its CPU"
+            return warning(
+                f"{settings.task} trains on the CPU, but not on the GPU: {cause}", advice
+            )
         if isinstance(error, NoDataError) and settings.record_signals:
             return warning(f"not tested: {cause}", "try again once the vehicle has recorded a trip")
         if cause.startswith(("task_unsupported", "ModuleNotFoundError")):
@@ -238,6 +243,28 @@ def _check_step(settings: VehicleSettings, code: Path | None, seconds: float) ->
     if cause := printable(trial.evaluation.failure):
         return warning(f"{found}, but has no evaluation: {cause}", "check the held-out data")
     return ok(found)
+
+
+def _trains_only_on_cpu(
+    settings: VehicleSettings, code: Path | None, seconds: float, error: TaskError
+) -> bool:
+    """Tell whether the agent would move to the CPU after this error, and could train there."""
+    if settings.trainer_device != "auto" or not hardware.has_gpu():
+        return False
+    text = str(error)
+    # After a bad label, the agent stays on the GPU.
+    if (
+        isinstance(error, NoDataError)
+        or text.startswith("it took longer")
+        or "-side assert" in text
+    ):
+        return False
+    on_cpu = settings.model_copy(update={"trainer_device": "cpu"})
+    try:
+        try_on_vehicle(on_cpu, code, steps=1, seconds=seconds, is_brief=True)
+    except TaskError:
+        return False
+    return True
 
 
 def _check_sandbox(

@@ -566,6 +566,7 @@ class VehicleDriver(Driver):
         self._has_other_code = is_other_code(model.config.run_id, package)
         if self._has_other_code:
             return
+        self.parameters = model.config.policy.parameters
         if self.worker.version == -1:
             self._take_up_progress(model)
         self._step(replace(model, difference=None) if had_other_code else model, now)

@@ -61,6 +61,8 @@ class Driver(ABC):
         """Takes what the control plane wants of the vehicle."""
         self.circumstances = Circumstances()
         """What goes out with the next heartbeat."""
+        self.parameters = ""
+        """The job's parameters in the newest version, as JSON; empty: they are not known."""
         self.needs_driver_switch = False
         """The job has turned out to be of the other kind, which the vehicle would take."""
 

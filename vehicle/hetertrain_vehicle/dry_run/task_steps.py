@@ -28,7 +28,8 @@ from hetertrain_core.protocol.messages import TrainCommand, Trained
 from hetertrain_core.protocol.model import plain_integers
 from hetertrain_vehicle.trainer.commands import carry_out_command
 from hetertrain_vehicle.trainer.optimizer.eager_optimizers import defer_compiler
-from hetertrain_vehicle.trainer.process.trainer_process import node_from
+from hetertrain_vehicle.trainer.process.gpu import Gpu
+from hetertrain_vehicle.trainer.process.trainer_process import node_from, take_limits
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 EVALUATION_SECONDS = 30.0
@@ -67,12 +68,10 @@ def evaluate(trainer: Trainer, *, share_log: bool = False) -> Trained:
     return trainer.evaluate(command, vector, share_log=share_log)
 
 
-def _limit(nice: int, memory_mib: int | None, threads: int) -> None:
+def _limit(nice: int, memory_mib: int | None, threads: int, device: str) -> None:
     """Take a trainer's limits. If memory runs out, the kernel ends this process first."""
-    os.nice(nice)
+    take_limits(nice, memory_mib, device)
     torch.set_num_threads(threads)
-    if memory_mib is not None:
-        resource.setrlimit(resource.RLIMIT_DATA, (memory_mib << 20, memory_mib << 20))
     with suppress(OSError):
         Path(f"/proc/self/task/{os.getpid()}/oom_score_adj").write_text("1000", encoding="ascii")
 
@@ -80,9 +79,9 @@ def _limit(nice: int, memory_mib: int | None, threads: int) -> None:
 def _serve(stages: Stages) -> None:
     asked, scratch = stages.asked, Path(stages.asked["scratch"])
     stages.begin(DryRunStage.TRAIN)
-    _limit(*asked["limits"])
+    node, (nice, memory_mib, threads) = node_from(asked["node"]), asked["limits"]
+    _limit(nice, memory_mib, threads, node.device)
     sys.path += [each for each in asked["path"] if each not in sys.path]
-    node = node_from(asked["node"])
     stages.data_directory, stages.code = node.data_directory, stages.code or code_of(asked["task"])
 
     def keep(name: str, said: Message) -> None:
@@ -96,7 +95,10 @@ def _serve(stages: Stages) -> None:
         listening(lambda report: read.update({report.path: report})),
     ):
         try:
+            find_task(asked["task"])  # Its import may configure CUDA.
+            (gpu := Gpu(node.device, memory_mib)).start()
             trainer = load(asked["task"], node)
+            gpu.bound_memory()
             stages.method = type(trainer.task).loss
             keep("ready", trainer.ready())
             keep("initial", train(trainer, 0))

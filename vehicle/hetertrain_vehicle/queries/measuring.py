@@ -49,11 +49,12 @@ def measure(order: MeasuringRequest) -> float:
     import torch
 
     from hetertrain._task import Node, build_model, evaluate, load_model, load_task, read_weights
-    from hetertrain._task.device import called_from_processor, device_of, find_device
+    from hetertrain._task.device import device_of, find_device
     from hetertrain._task.evaluating import open_batches
     from hetertrain._task.tensors import takes_node
     from hetertrain._task.weights import PARAMETERS_KEY
     from hetertrain_core.evaluation.evaluation import Result
+    from hetertrain_vehicle.trainer.process.gpu import Gpu
 
     torch.set_num_threads(order.threads)
     task = load_task(order.task, json.loads(read_weights(order.model)[1].get(PARAMETERS_KEY, "{}")))
@@ -62,6 +63,7 @@ def measure(order: MeasuringRequest) -> float:
     }
     node = Node(**order.node | folders)
     node = replace(node, parameters=task.parameters, device=find_device(node.device))
+    Gpu(node.device, order.memory_mib).bound_memory()
     # As in a trainer, a task may split off its held-out data in model(node) or train_batches.
     if takes_node(task.model):
         build_model(task, node)
@@ -69,8 +71,7 @@ def measure(order: MeasuringRequest) -> float:
     if device_of(model).type == "cpu":
         model.to(node.device)
     open_batches(task, node)
-    with called_from_processor(model):
-        metrics, examples = evaluate(task, model, node)
+    metrics, examples = evaluate(task, model, node)
     is_counted = examples is not None
     result = Result(node=node.id, metrics=metrics, examples=examples or 0, is_held_out=is_counted)
     if (value := result.value(order.metric)) is None:

@@ -424,6 +424,8 @@ def _trainer(case: NodeCase) -> str | Fault:
         return Fault(text, "see the gateway's log")
     if Code.TRAINER_STARTING in reasons_of(said):
         return Fault("The gateway's own training is starting", "wait a moment", None, "waiting")
+    if Code.GPU_UNUSED in reasons_of(said):
+        return said.failure
     if said.skipped_batches:
         latest = said.skip_cause and f"; the latest: {said.skip_cause}"
         return f"bad batches skipped: {said.skipped_batches:,}{latest}"
@@ -435,6 +437,9 @@ def _failure(said: NodeState) -> Fault:
         advice = "run `hetertrain vehicle doctor` on it; it keeps its update until it can sign"
         return Fault(f"The node cannot sign what it sends: {said.failure}", advice)
     why = said.waiting_for.removeprefix(TRAIN_FAILED_PREFIX)
+    if Code.OUT_OF_MEMORY in reasons_of(said):
+        advice = "lower the job's batch size, or ask the owner for more memory"
+        return Fault(f"The trainer has run out of memory: {why}", advice)
     return Fault(f"The trainer failed: {why}", "fix the task or its data; the trainer restarts")
 
 

@@ -32,6 +32,7 @@ from hetertrain_cloud.control.jobs.private_jobs import (
 )
 from hetertrain_cloud.control.jobs.split import planned_vehicles, split_around
 from hetertrain_cloud.control.nodes.fleet import Census, most, position_of
+from hetertrain_cloud.control.nodes.node_reasons import reasons_of
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.queries.evaluation_view import evaluation_shown, measurements
 from hetertrain_cloud.control.queries.job_results import JobResults
@@ -67,8 +68,11 @@ from hetertrain_cloud.store.records.code_record import code_at, model_start
 from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord
 from hetertrain_cloud.text.class_failures import offset_warnings
 from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.reasons import Code
+from hetertrain_core.base.text import many, printable
 from hetertrain_core.evaluation.collapse import collapse_warnings
 from hetertrain_core.evaluation.evaluation import NAMED_MAX, Headline
+from hetertrain_core.protocol.messages import NodeState
 from hetertrain_core.releases.phrases import reworded
 
 RATE_SECONDS, RATE_SECONDS_MIN = 3600.0, 5.0
@@ -191,6 +195,7 @@ def _shown(plane: ControlPlane, stores: Stores, job: Job, *, is_listed: bool) ->
             *_pending(job, history),
             *collapse_warnings(each.rate_collapsed_after for each in states),
             *offset_warnings(each.offset_failure for each in states),
+            *_gpu_warnings(states),
             *_quorum_warnings(job, split),
             *(() if top is None else far_behind(history, top, top)),
             *dominated(job.name, of_newest),
@@ -287,6 +292,15 @@ def _split(plane: ControlPlane, job: Job, census: Census) -> list[PartShown]:
             planned=planned_vehicles(part.job) or None,
         )
         for part in split_around(job, running, census)
+    ]
+
+
+def _gpu_warnings(states: list[NodeState]) -> list[str]:
+    found = [each for each in states if Code.GPU_UNUSED in reasons_of(each)]
+    count = many(len(found), "vehicle")
+    return [
+        f"the task fails on the GPU of {count}, such as {each.node}: {printable(each.failure)}"
+        for each in found[:1]
     ]
 
 

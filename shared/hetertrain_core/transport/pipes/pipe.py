@@ -109,6 +109,10 @@ class TrainFailed(Message):
     layout: Digest = ""
     size: Count = 0
     """Of the model of a task that has failed to load; empty and 0: that cannot be built either."""
+    is_on_gpu: bool = False
+    has_lost_gpu: bool = False
+    """A kernel has failed, after which a process cannot use its GPU any more."""
+    is_out_of_memory: bool = False
 
 
 @message(53)

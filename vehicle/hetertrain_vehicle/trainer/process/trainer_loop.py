@@ -11,8 +11,8 @@ import resource
 import time
 import traceback
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import replace
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,7 @@ from hetertrain._sandbox.sandbox import explain
 from hetertrain._task import Node, Task, build_model, find_task, layout_of, make_task
 from hetertrain._task.device import find_device
 from hetertrain._task.failures import code_of, message_of, summarise
-from hetertrain._task.redaction import redacted_message
+from hetertrain._task.redaction import is_out_of_memory, redacted_message
 from hetertrain_core.base.errors import TaskError, TrainError
 from hetertrain_core.base.logging import get_logger
 from hetertrain_core.learning.layout import ParameterLayout, Vector
@@ -45,6 +45,8 @@ from hetertrain_vehicle.trainer.data.data_watch import SCAN_SECONDS, DataWatch
 from hetertrain_vehicle.trainer.private_step import TurnClock, private_delta
 from hetertrain_vehicle.trainer.process.allocator import keep_freed_memory
 from hetertrain_vehicle.trainer.process.cpu_limit import CpuLimit
+from hetertrain_vehicle.trainer.process.gpu import BusyClock, Gpu
+from hetertrain_vehicle.trainer.process.index_check import checked_indices
 from hetertrain_vehicle.trainer.trainer import Trainer, start_trainer
 from hetertrain_vehicle.trainer.trainer_state import TrainerState
 
@@ -59,16 +61,21 @@ def serve(
     folder: Path | None = None,
     is_pinned: bool = False,
     share_log: bool = False,
+    memory_mib: int | None = None,
+    checks_indices: bool = False,
 ) -> None:
     """Run a trainer for the agent at the other end of a pipe until it closes. ``folder`` keeps
     what outlives a restart. ``is_pinned``: first announce the model as it is built without data,
     which is all that the vehicle may show. ``share_log``: its reports may quote any exception.
+    ``memory_mib`` bounds its memory on a GPU. ``checks_indices``: a bad label must not reach one.
     """
     torch.set_num_threads(threads)
     task_class: type[Task] | None = None
-    is_loaded = False
+    is_loaded, gpu = False, Gpu("cpu")
     try:
-        task_class = find_task(task_reference)
+        task_class = find_task(task_reference)  # Its import may configure CUDA.
+        gpu = Gpu(node.device, memory_mib)
+        gpu.start()
         built = _announce_model(connection, task_class, node) if is_pinned else None
         state = TrainerState(folder, has_threads=True)
         watch = DataWatch(node.data_directory, node.recordings)
@@ -80,12 +87,14 @@ def serve(
         pipe.ready(replace(trainer.ready(), stamp=watch.stamp, builds=True))
         is_loaded = True
         # Loading is over in a while, whatever it took, and is not rested for.
-        cpu_limit = CpuLimit(cpu_share, time.monotonic(), time.process_time())
+        busy = BusyClock(gpu) if gpu.is_used and cpu_share else None
+        rests = _Rests(CpuLimit(cpu_share, time.monotonic(), _busy_seconds(busy)), pipe.poll, busy)
+        checked = checked_indices if checks_indices and gpu.is_used else nullcontext
         saved_steps = 0
         try:
             while True:
                 try:
-                    command = pipe.receive() if pipe.poll(SCAN_SECONDS) else None
+                    command = pipe.receive() if rests.poll(SCAN_SECONDS) else None
                 except EOFError, ConnectionResetError:
                     state.save_personal(trainer.personal, is_last=True)
                     return  # The agent has gone.
@@ -94,8 +103,12 @@ def serve(
                     watch.reloaded(time.monotonic() - began)
                     pipe.tell(DataChanged(examples=trainer.examples, stamp=watch.stamp))
                 if isinstance(command, TrainCommand):
+                    gpu.bound_memory()
                     trainer = _prepared(trainer, command)
-                    pipe.report(_carry_out(trainer, command, pipe, cpu_limit, share_log=share_log))
+                    with checked():
+                        report = _carry_out(trainer, command, pipe, rests, share_log=share_log)
+                    gpu.wait()  # An evaluation catches all errors, also one that has ended CUDA.
+                    pipe.report(report)
                 state.save_position(trainer.position, watch.stamp)
                 state.save_progress(trainer.progress)
                 if trainer.num_steps != saved_steps and state.save_personal(trainer.personal):
@@ -103,7 +116,8 @@ def serve(
         finally:
             # Also after a failure: the next start then passes over the batch that caused it.
             state.save_position(trainer.position, watch.stamp, is_last=True)
-            state.save_progress(trainer.progress, is_last=True)
+            if not gpu.is_lost:  # Else the task's state cannot be read, and the last save stays.
+                state.save_progress(trainer.progress, is_last=True)
             state.close()
     except Exception as error:  # the user's code may raise anything; the agent reports it
         is_final = task_class is None and isinstance(error, TaskError)
@@ -117,7 +131,45 @@ def serve(
         method = task_class.loss if task_class and text.endswith("check the data") else None
         message = summarise(error, code, method, text=text)
         redacted = summarise(error, code, method, text=redacted_message(error, explanation))
-        _report_failure(connection, error, message, redacted, layout, is_final=is_final)
+        failed = replace(
+            _failure(error, message, redacted, layout),
+            is_final=is_final,
+            is_on_gpu=gpu.is_used,
+            has_lost_gpu=is_loaded and gpu.is_lost,
+        )
+        with suppress(OSError):  # An agent that has gone logged the end of the pipe.
+            connection.send_bytes(pack(failed))
+
+
+@dataclass(frozen=True, slots=True)
+class _Rests:
+    """The waits of a trainer, which keep it to its share of the time."""
+
+    limit: CpuLimit
+    wait: Callable[[float], object]
+    """Waits so many seconds at most, and returns whether the agent has said something."""
+    busy: BusyClock | None
+    """None: only CPU time counts."""
+
+    def due_seconds(self) -> float:
+        seconds = _busy_seconds(self.busy)
+        return self.limit.rest_seconds(time.monotonic(), seconds)
+
+    def poll(self, seconds: float) -> bool:
+        if self.busy is None:
+            return bool(self.wait(seconds))
+        self.due_seconds()  # The work so far must be booked before time passes.
+        has_news = bool(self.wait(seconds))
+        self.busy.resume()
+        return has_news
+
+    def rest(self) -> bool:
+        """Rest for the work so far, and return whether the order is interrupted."""
+        return self.poll(self.due_seconds())
+
+
+def _busy_seconds(busy: BusyClock | None) -> float:
+    return time.process_time() if busy is None else busy.read()
 
 
 def _layout_without_data(task_class: type[Task], node: Node) -> ParameterLayout:
@@ -137,18 +189,18 @@ def _carry_out(
     trainer: Trainer,
     command: TrainCommand,
     pipe: TrainerEnd,
-    cpu_limit: CpuLimit,
+    rests: _Rests,
     *,
     share_log: bool,
 ) -> Trained:
     if isinstance(command, PrivateCommand):
-        return train_privately(trainer, command, pipe.vector, cpu_limit, pipe.poll)
+        return train_privately(trainer, command, pipe.vector, rests.limit, pipe.poll, rests.busy)
     if command.builds:
         trainer.write_initial(pipe.vector)
         return Trained(steps=0, seconds=0.0)
     if command.measures:
         return trainer.evaluate(command, pipe.vector, share_log=share_log)
-    return _train(trainer, command, pipe, cpu_limit, share_log=share_log)
+    return _train(trainer, command, pipe, rests, share_log=share_log)
 
 
 def _prepared(trainer: Trainer, command: TrainCommand) -> Trainer:
@@ -164,13 +216,10 @@ def _train(
     trainer: Trainer,
     command: TrainCommand,
     pipe: TrainerEnd,
-    cpu_limit: CpuLimit,
+    rests: _Rests,
     *,
     share_log: bool,
 ) -> Trained:
-    def is_interrupted() -> bool:
-        return pipe.poll(cpu_limit.rest_seconds(time.monotonic(), time.process_time()))
-
     report = carry_out_command(
         trainer,
         command,
@@ -178,7 +227,7 @@ def _train(
         pipe.anchor,
         skips=True,
         share_log=share_log,
-        is_interrupted=is_interrupted,
+        is_interrupted=rests.rest,
     )
     names = differing(trainer.frozen, trainer.job_frozen)
     return replace(report, examples=trainer.examples, differing=names, skipped_data=count_skipped())
@@ -190,19 +239,25 @@ def train_privately(
     vector: Vector,
     cpu_limit: CpuLimit,
     poll: Callable[[float], object] = time.sleep,
+    busy: BusyClock | None = None,
 ) -> Trained:
     """Replace the version in ``vector`` by its delta. Only the log hears of a failure. ``poll``
-    waits so many seconds at most, and returns whether the turn is over.
+    waits so many seconds at most, and returns whether the turn is over. ``busy`` replaces the CPU
+    time in ``cpu_limit``.
+
+    Raises:
+        Exception: a trainer on a GPU cannot make its first step. The agent then sends the zeros,
+            and finds out whether the device is at fault.
     """
-    stop = TrainError(INTERRUPTED)
+    stop, rests = TrainError(INTERRUPTED), _Rests(cpu_limit, poll, busy)
 
     def rest() -> None:
-        if poll(cpu_limit.rest_seconds(time.monotonic(), time.process_time())):
+        if rests.rest():
             raise stop
 
     def has_time() -> bool:
-        now = time.monotonic()
-        return clock.stepped(now, cpu_limit.rest_seconds(now, time.process_time()))
+        seconds = rests.due_seconds()
+        return clock.stepped(time.monotonic(), seconds)
 
     trainer.follow(command)
     started, cpu_started = time.monotonic(), time.process_time()
@@ -222,34 +277,31 @@ def train_privately(
     if failure is stop:
         return Trained(steps=0, seconds=seconds, cpu_seconds=cpu_seconds, failure=INTERRUPTED)
     if failure is not None:
+        # A ``TrainError`` depends on the data, and must not change the timing of later turns.
+        if not (
+            trainer.num_steps or trainer.node.device == "cpu" or isinstance(failure, TrainError)
+        ):
+            raise failure
         get_logger().error("train_failed", reason=repr(failure)[:500], sent="a report of zeros")
     elif clock.num_steps < command.steps:
         get_logger().info("turn_shortened", steps=clock.num_steps, of=command.steps)
     return Trained(steps=clock.num_steps, seconds=seconds, cpu_seconds=cpu_seconds)
 
 
-def _report_failure(
-    connection: Connection,
-    error: Exception,
-    message: str,
-    redacted: str,
-    layout: ParameterLayout | None,
-    *,
-    is_final: bool,
-) -> None:
+def _failure(
+    error: Exception, message: str, redacted: str, layout: ParameterLayout | None
+) -> TrainFailed:
     code: Any = error.code if isinstance(error, TaskError | TrainError) else type(error).__name__
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
     trace = "".join(traceback.format_exception(error)).encode(errors="replace").decode()
-    failed = TrainFailed(
+    return TrainFailed(
         error=str(code)[:500],
         message=message,
         redacted=redacted,
         # The end names the line that failed.
         traceback=trace[-TRACEBACK_CHARACTERS_MAX:],
         peak_mib=peak,
-        is_final=is_final,
         layout="" if layout is None else layout.digest,
         size=0 if layout is None else layout.size,
+        is_out_of_memory=is_out_of_memory(error),
     )
-    with suppress(OSError):  # An agent that has gone logged the end of the pipe.
-        connection.send_bytes(pack(failed))

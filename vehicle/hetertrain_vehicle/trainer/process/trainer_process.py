@@ -37,6 +37,7 @@ from hetertrain_core.base.startup import large_imports
 from hetertrain_core.link.service import end_with_process
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.trainer.data.data_reading import cache_of, reading_data
+from hetertrain_vehicle.trainer.process.recovery import Recovery
 from hetertrain_vehicle.trainer.process.task_output import collect_output, redirect_output
 
 END_SECONDS, PINNED_END_SECONDS = 5.0, 0.01
@@ -71,6 +72,9 @@ class TrainerProcess:
         """How long an order may take at least; rests between steps count too."""
         self.load_seconds = settings.trainer_load_seconds
         """How long a trainer may take to load its task."""
+        self.memory_mib = settings.trainer_memory_mib
+        self.recovery = Recovery(settings.trainer_device)
+        """Chooses each trainer's device and checks."""
 
     def count_cpu_seconds(self) -> float:
         """Return the processor time of all trainers so far, with what their tasks started."""
@@ -82,7 +86,10 @@ class TrainerProcess:
     def start(self) -> Connection:
         """Start a trainer, in place of the one before; return our end of its pipe."""
         self.stop()
-        self._process, pipe = start_trainer(self._context, self._settings, self._code)
+        settings = self._settings.model_copy(update={"trainer_device": self.recovery.device})
+        self._process, pipe = start_trainer(
+            self._context, settings, self._code, checks_indices=self.recovery.checks_indices
+        )
         return pipe
 
     def ending(self) -> str:
@@ -95,6 +102,8 @@ class TrainerProcess:
         code = process.exitcode
         if code == REFUSED_EXIT_CODE and self._is_sandboxed:
             return "the sandbox cannot be entered: hetertrain vehicle doctor shows why"
+        if code == -signal.SIGABRT:  # PyTorch aborts if it frees pinned memory after losing CUDA.
+            self.recovery.checks_indices = True
         if code == -signal.SIGKILL:
             return f"killed, perhaps because memory ran out; children had up to {peak} MiB"
         if (limit := self._settings.trainer_memory_mib) is not None:
@@ -200,7 +209,11 @@ class GivenTrainer:
 
 
 def start_trainer(
-    context: SpawnContext | ForkServerContext, settings: VehicleSettings, code: Path | None = None
+    context: SpawnContext | ForkServerContext,
+    settings: VehicleSettings,
+    code: Path | None = None,
+    *,
+    checks_indices: bool = False,
 ) -> tuple[BaseProcess, Connection]:
     """Start the trainer of one vehicle; return its process and the agent's end of the pipe."""
     assert settings.task is not None, "a trainer is started for a task"
@@ -221,7 +234,11 @@ def start_trainer(
     process = context.Process(
         target=run_trainer,
         args=(theirs, *arguments, *limits, folder, settings.is_pinned, cache_of(settings)),
-        kwargs={"output": output, "share_log": settings.share_log},
+        kwargs={
+            "output": output,
+            "share_log": settings.share_log,
+            "checks_indices": checks_indices,
+        },
         name=f"trainer-{settings.node}",
         # A daemon may have no children, and a task's data may be loaded by some.
         daemon=False,
@@ -322,6 +339,7 @@ def run_trainer(
     cache: tuple[Path, int],
     output: Connection | None = None,
     share_log: bool = False,
+    checks_indices: bool = False,
 ) -> None:
     """Be a trainer process: the agent ends it by closing the pipe, not a Ctrl-C in the terminal. It
     leads a group of its own, with the processes that its task starts.
@@ -334,21 +352,29 @@ def run_trainer(
     # What a task starts begins as it would anywhere else, not as we did.
     multiprocessing.set_start_method(None, force=True)
     _let_children_end_with_us()
-    os.nice(nice)
-    if memory_mib is not None:
-        limit = memory_mib << 20
-        # A limit on address space would count what PyTorch only maps.
-        resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+    take_limits(nice, memory_mib, node.device)
     reserve(cache[0])  # Not in the agent, whose timing must not depend on the data.
     rest = (step_seconds_min, cpu_share, threads, folder, is_pinned, share_log)
+    for_gpu = (memory_mib, checks_indices)
     if sandbox is not None:
         # numpy has started threads here. A new interpreter has none, and keeps our id and limits.
         os.set_inheritable(pipe.fileno(), True)
-        order = (pipe.fileno(), task, asdict(node), *rest, cache)
+        order = (pipe.fileno(), task, asdict(node), *rest, for_gpu, cache)
         text = json.dumps(order, default=os.path.abspath)
         os.execv(sys.executable, python_command(sandbox, __name__, text))  # noqa: S606  # ourselves
     with reading_data(*cache):
-        _import_serve()(pipe, task, node, *rest)
+        _import_serve()(pipe, task, node, *rest, *for_gpu)
+
+
+def take_limits(nice: int, memory_mib: int | None, device: str) -> None:
+    """Hold this process to its owner's settings, before it uses a GPU; ``Gpu`` does the rest."""
+    os.nice(nice)
+    if memory_mib is not None:
+        limit = memory_mib << 20
+        # A limit on address space would count what PyTorch and CUDA only reserve.
+        resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+    if device == "cpu":  # Tasks and their libraries also look for a GPU by themselves.
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
 
 
 def _import_serve() -> Callable[..., None]:
@@ -365,12 +391,14 @@ def _import_serve() -> Callable[..., None]:
 def _serve_in_sandbox(order: str) -> None:
     """Continue ``run_trainer`` in the new interpreter."""
     serve = _import_serve()
-    descriptor, task, fields, *limits, folder, is_pinned, share_log, cache = json.loads(order)
+    descriptor, task, fields, *limits, folder, is_pinned, share_log, for_gpu, cache = json.loads(
+        order
+    )
     node = node_from(fields)
     _let_children_end_with_us()
     pipe = Connection(descriptor)
     with reading_data(Path(cache[0]), cache[1]):
-        serve(pipe, task, node, *limits, folder and Path(folder), is_pinned, share_log)
+        serve(pipe, task, node, *limits, folder and Path(folder), is_pinned, share_log, *for_gpu)
 
 
 def _end_with_parent(parent: int) -> None:

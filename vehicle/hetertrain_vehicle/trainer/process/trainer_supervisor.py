@@ -16,6 +16,7 @@ from typing import Protocol
 from hetertrain._task.redaction import WITHHELD
 from hetertrain_core.base.errors import FrameError, TrainError
 from hetertrain_core.base.logging import Logger
+from hetertrain_core.base.reasons import Code, Coded
 from hetertrain_core.codec.payload import Memory
 from hetertrain_core.protocol.messages import TrainCommand, Trained
 from hetertrain_core.protocol.private import PrivateCommand
@@ -28,7 +29,8 @@ from hetertrain_core.transport.pipes.pipe import (
     TrainFailed,
 )
 from hetertrain_vehicle.driver.interface import Driver
-from hetertrain_vehicle.trainer.process.trainer_process import GivenTrainer
+from hetertrain_vehicle.trainer.process.recovery import Recovery
+from hetertrain_vehicle.trainer.process.trainer_process import GivenTrainer, TrainerProcess
 from hetertrain_vehicle.trainer.process.watchdog import Watchdog
 from hetertrain_vehicle.worker.trainer_slot import Activity
 
@@ -99,6 +101,11 @@ class TrainerSupervisor:
         self._put = put
         self._log = log
         self._watchdog = Watchdog(trainers.patience_seconds, trainers.load_seconds)
+        own = trainers if isinstance(trainers, TrainerProcess) else None
+        self._recovery = own.recovery if own else Recovery("cpu")
+        self._memory_mib = own.memory_mib if own else None
+        self._too_large: str | None = None
+        """The job's parameters, while no trainer starts because memory keeps running out."""
         self._pipe: AgentEnd | None = None
         self._life = 0
         self._is_loaded = False
@@ -145,7 +152,10 @@ class TrainerSupervisor:
         Raises:
             TrainError: there is no such task, or the only trainer has failed.
         """
-        if self.is_due(now):
+        if self._too_large not in (None, self.driver.parameters):  # A smaller batch may fit.
+            # Only the next tick starts it, because the agent first verifies the code.
+            self._too_large, self._watchdog.start_at = None, now
+        elif self.is_due(now):
             self._start(now)
         elif now >= self._watchdog.late_at:
             self._trainers.kill()
@@ -159,9 +169,14 @@ class TrainerSupervisor:
         """Free an idle trainer's memory. It saves its personal tensors when its pipe ends."""
         is_idle = self.driver.is_idle
         self._release_at = min(self._release_at, now + self._idle_seconds) if is_idle else math.inf
-        if now >= self._release_at and self.ask_to_end():
+        if now >= self._release_at and self._release(now):
+            self._recovery.released()
+
+    def _release(self, now: float) -> bool:
+        if is_ending := self.ask_to_end():
             self._watchdog.released(now)
             self.driver.trainer_released()
+        return is_ending
 
     def take(self, said: Said, now: float) -> None:
         """Take what a trainer says; where it fails, another one starts after a while."""
@@ -172,6 +187,9 @@ class TrainerSupervisor:
                 report = self._without_pauses(report)
                 self._watchdog.answered(report.steps, report.seconds)
                 self._seconds_reported += report.cpu_seconds
+                if self._recovery.trained(report.steps):
+                    self._log.info("cpu_trial_passed", next="the GPU is tried again")
+                    self._release(now)
                 self.driver.trained(report, now)
             case ModelBuilt(layout=layout, size=size):
                 self._is_known = True
@@ -205,10 +223,25 @@ class TrainerSupervisor:
             self._log.error("task_raised", exception=failed.traceback)
         if failed.layout:
             self.driver.learn_layout(failed.layout, failed.size)
-        self._failure = _reason(failed, failed.redacted or WITHHELD)
-        self._lose(self._failure, now, unredacted=_reason(failed, failed.message))
+        pause = self._recovery.failed(failed, self._watchdog.worked_seconds(now))
+        self._failure = self._explained(failed, failed.redacted or WITHHELD)
+        self._lose(self._failure, now, unredacted=self._explained(failed, failed.message))
+        if self._recovery.has_left_gpu:
+            self._log.warning("gpu_unused", reason=_reason(failed, failed.message))
+        elif pause:
+            self._log.warning("trainer_postponed", seconds=pause, reason="out of memory")
+            self._too_large, self._watchdog.start_at = self.driver.parameters, now + pause
         if failed.is_final and not self._is_known:
             self._watchdog.start_at, self._ends_by = math.inf, now + TELL_SECONDS
+
+    def _explained(self, failed: TrainFailed, message: str) -> str:
+        text = _reason(failed, message)
+        if failed.is_out_of_memory:
+            limit = f"; trainer_memory_mib is {self._memory_mib}" if self._memory_mib else ""
+            text = Coded.of(Code.OUT_OF_MEMORY, text + limit)
+        if self._recovery.has_left_gpu:
+            text = Coded.of(Code.GPU_UNUSED, f"it trains on the CPU, as the GPU fails with {text}")
+        return text
 
     def _on_ready(self, ready: TrainerReady, now: float) -> None:
         if not self._is_loaded:
@@ -228,7 +261,7 @@ class TrainerSupervisor:
             return
         self._trainers.kill()
         self._lose(reason, now)
-        self._watchdog.start_at = math.inf
+        self._too_large, self._watchdog.start_at = None, math.inf
 
     def ask_to_end(self) -> bool:
         """Have the trainer end; tell whether it still reports its last steps."""
@@ -291,6 +324,8 @@ class TrainerSupervisor:
 
     def _start(self, now: float) -> None:
         self._life, self._paused_at = self._life + 1, None
+        self._too_large = None
+        self._recovery.started()
         self._pipe = AgentEnd(self._trainers.start())
         self._watchdog.started(now)
         arguments = (self._pipe, self._life)

@@ -87,9 +87,13 @@ class Watchdog:
         """It has done so: the next may start at once."""
         self.start_at, self.late_at, self.is_ending = now, math.inf, False
 
+    def worked_seconds(self, now: float) -> float:
+        """Return how long ago the trainer was ready; 0 if it is not."""
+        return now - self._ready_at if self.is_ready else 0.0
+
     def failed(self, now: float) -> None:
         """It is no more: the next comes after a second, then two, at most a minute."""
-        self.start_at = now + self._delay.failed(now - self._ready_at if self.is_ready else 0.0)
+        self.start_at = now + self._delay.failed(self.worked_seconds(now))
         self.is_ready, self._left, self.late_at = False, None, math.inf
         self.is_ending = False
 
