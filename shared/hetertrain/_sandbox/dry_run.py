@@ -7,6 +7,7 @@ the caller's side, which imports neither that nor torch.
 
 from __future__ import annotations
 
+import shutil
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -20,6 +21,7 @@ from hetertrain._sandbox.unpacked_files import UnpackedFiles
 from hetertrain._task import Node
 from hetertrain._task.conversion import Conversion
 from hetertrain._task.failures import NO_NETWORK, without_remedy
+from hetertrain._task.gpu_fallback import CPU_TEXT
 from hetertrain._task.lightning_advice import DRAFT_MARK
 from hetertrain_core.base.acceptance import Finding, suspicion
 from hetertrain_core.base.bundles import own_bundle
@@ -78,7 +80,7 @@ class DryRun:
     """Afterwards it has ``task_process.INITIAL_MODEL``."""
     parameters: Mapping[str, Any] = field(default_factory=dict)
     node: Node | None = None
-    """The vehicle, with its data; None: leave out the stages that need data."""
+    """The vehicle, with its data and its device; None: leave out the stages that need data."""
     warm_start: Path | None = None
     """A safetensors file with the weights to begin with, which are converted if necessary."""
     repacks: bool = False
@@ -125,7 +127,8 @@ def show_stage(stage: str) -> None:
 
 def run_dry(plan: DryRun, on_stage: Callable[[str], object] = show_stage) -> DryRunResult:
     """Run all stages in one process. An export that may fail only on this machine, for lack of a
-    library or of time, gives a warning instead of an error.
+    library or of time, gives a warning instead of an error. A run that fails on a GPU is repeated
+    on the CPU.
     """
     node, sandbox = plan.node, None
     data = None if node is None else node.data_directory
@@ -136,6 +139,15 @@ def run_dry(plan: DryRun, on_stage: Callable[[str], object] = show_stage) -> Dry
     outcome = stages.run(
         sandbox, PROGRAM, question, on_stage, plan.stage_seconds, is_own_code=plan.is_own_code
     )
+    if node is not None and outcome.has_failed_on_gpu:
+        cause = printable(without_remedy(outcome.failure)[:FAILURE_CHARACTERS_MAX])
+        sys.stderr.write(f"Dry run: failed on {printable(outcome.device)}: {cause}\n")
+        sys.stderr.write("Dry run: starting again on the CPU\n")
+        # The first attempt's files would look like those of an earlier trip.
+        shutil.rmtree(plan.scratch, ignore_errors=True)
+        return run_dry(replace(plan, node=replace(node, device="cpu")), on_stage)
+    if outcome.device_text not in ("", CPU_TEXT):
+        sys.stderr.write(f"Dry run: has trained on {printable(outcome.device_text)}\n")
     return _judge(plan, outcome)
 
 
@@ -210,7 +222,7 @@ def fetch_hub_files(
     on_stage("fetching hub files, outside the sandbox")
     plan.scratch.mkdir(parents=True, exist_ok=True)
     log = plan.scratch.absolute() / "hub-files"
-    question = _question(plan) | {"hub_log": str(log)}
+    question = _question(plan) | {"hub_log": str(log), "device": "cpu"}
     if plan.code is not None:
         bundle = (plan.source or plan.code) / own_bundle()
         question["path"] = [str(plan.code.absolute()), str(bundle.absolute())]
@@ -232,6 +244,7 @@ def _question(plan: DryRun) -> dict[str, Any]:
         "scratch": str(plan.scratch.absolute()),
         "parameters": dict(plan.parameters),
         "node": node and {"id": node.id, "labels": dict(node.labels), "seed": node.seed},
+        "device": node and node.device,
         "data": data and str(data.resolve()),
         "warm_start": plan.warm_start and str(plan.warm_start.resolve()),
         "repacks": plan.repacks,
