@@ -18,6 +18,7 @@ from hetertrain_core.base import hardware
 from hetertrain_core.base.errors import DeviceError, SettingsError
 from hetertrain_lab.sim.learning import gpu_trainer
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
+from hetertrain_lab.trial import run
 from tests.support.gpu import DEVICE, needs_real_gpu, on_gpu
 from tests.support.tasks import gpu_trials
 from tests.support.tasks.gpu_trials import SEEN, Classifier
@@ -108,6 +109,16 @@ def test_waiting_vehicles_leave_the_gpu_and_learn_the_same():
     (few, learnt), (many, usual) = train(0), train(1 << 30)
     assert (few, many) == (1, 6)
     torch.testing.assert_close(learnt, usual)
+
+
+@pytest.mark.slow
+def test_overlapping_parts_give_the_same_result(monkeypatch):
+    def details(overlaps):
+        monkeypatch.setattr(run, "can_overlap", lambda _: overlaps)
+        options = SHORT | {"skip_forecast": False, "device": "cpu"}
+        return try_task(f"{gpu_trials.__file__}:Classifier", **options).details
+
+    assert details(overlaps=True) == details(overlaps=False)
 
 
 @pytest.mark.parametrize("build", [None, "13.0"])

@@ -6,7 +6,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from math import inf, isclose
 from typing import TYPE_CHECKING
@@ -18,6 +18,7 @@ from hetertrain._task.failures import cause_of
 from hetertrain._task.gpu_fallback import has_ended, is_gpu_fault, without_gpu
 from hetertrain_core.aggregation.server_step import AVERAGE_DECAY
 from hetertrain_core.base.logging import get_logger
+from hetertrain_core.codec.payload import RUN_VALUES, runs
 from hetertrain_core.evaluation.evaluation import Result, summarise
 from hetertrain_core.learning.batch_norm.layers import is_fixed
 from hetertrain_core.learning.layout import ParameterLayout, Vector
@@ -99,9 +100,11 @@ class Average:
             self._vector = checkpoint.vector
         else:
             # Subtracted rather than added, so that a frozen -0.0 keeps its sign.
-            mean = self._vector - checkpoint.vector
-            mean *= np.float32(weight)
-            self._vector = np.subtract(self._vector, mean, out=mean)
+            before, self._vector = self._vector, np.empty(self._vector.shape, self._vector.dtype)
+            for run in runs(before.size, RUN_VALUES):  # Each part stays in the cache.
+                part = np.subtract(before[run], checkpoint.vector[run], out=self._vector[run])
+                part *= np.float32(weight)
+                np.subtract(before[run], part, out=part)
         return replace(checkpoint, vector=self._vector)
 
     def spill(self, spill: Spill) -> Vector:
@@ -201,7 +204,8 @@ class Evaluator(threading.Thread):
         if not has_ended(device):
             self._model.cpu()  # A task may cache it, and other programs need the room.
         self._hidden_gpu.enter_context(without_gpu(device, cause))
-        self._task, self._model = self._rebuild()
+        with suppress(Exception):  # The next evaluation reports it if the old model fails too.
+            self._task, self._model = self._rebuild()
 
     def _evaluate_offers(self) -> None:
         while True:

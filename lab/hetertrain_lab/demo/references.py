@@ -23,7 +23,6 @@ import torch
 from rich.console import Console
 
 from hetertrain._task import Node, read_tensors, write_tensors
-from hetertrain._task.gpu_fallback import release_memory
 from hetertrain_core.base.errors import TrainError
 from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
 from hetertrain_core.learning.layout import matches
@@ -132,7 +131,7 @@ class References:
         """
         doing = "Training the baselines: each vehicle alone, and pooled"
         results: dict[str, BaselineModels] = {}
-        release_memory(device := self.nodes[0].device)
+        device = self.nodes[0].device
         total, steps = len(self.nodes) + 1, self.pooled_steps + self.alone_steps * len(self.nodes)
         count = min(GROUPS, len(self.nodes)) if self.on_nodes else len(self.nodes)
         with (

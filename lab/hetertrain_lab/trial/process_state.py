@@ -11,6 +11,7 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -51,8 +52,11 @@ def _restore_libraries(undo: ExitStack) -> None:
 
     undo.callback(np.random.set_state, np.random.get_state())
     has_cuda = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-    devices = range(torch.cuda.device_count() if has_cuda else 0)
-    undo.enter_context(torch.random.fork_rng(devices))
+    undo.enter_context(torch.random.fork_rng(()))
+    for index in range(torch.cuda.device_count() if has_cuda else 0):
+        with suppress(RuntimeError):  # A failed kernel may end CUDA, before or during the trial.
+            state = torch.cuda.get_rng_state(index)
+            undo.callback(_unless_ended, partial(torch.cuda.set_rng_state, state, index))
     undo.enter_context(torch.enable_grad())
     undo.callback(torch.set_num_threads, torch.get_num_threads())
     undo.callback(torch.set_default_dtype, torch.get_default_dtype())
@@ -63,6 +67,11 @@ def _restore_libraries(undo: ExitStack) -> None:
         undo.callback(setattr, torch.backends.cudnn, flag, getattr(torch.backends.cudnn, flag))
     undo.enter_context(restoring_schedulers())
     undo.enter_context(configured_briefly("warning"))  # The default prints all to standard output.
+
+
+def _unless_ended(restore: Callable[[], None]) -> None:
+    with suppress(RuntimeError):
+        restore()
 
 
 def _keep(undo: ExitStack, read: Callable[[], Any], write: Callable[[Any], None]) -> None:

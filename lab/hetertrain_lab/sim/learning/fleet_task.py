@@ -11,6 +11,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+import torch
 from torch import nn
 
 from hetertrain._task import (
@@ -32,6 +34,7 @@ from hetertrain._task.failures import describe
 from hetertrain._task.gpu_fallback import is_gpu_fault
 from hetertrain._task.pretrained import start_of
 from hetertrain._task.private import with_frozen
+from hetertrain._task.tensors import state_of
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_core.aggregation.bound import Start
 from hetertrain_core.base.errors import DeviceError, TaskError, TrainError
@@ -72,6 +75,7 @@ class FleetTask:
         self.seed, self._names, self.device = seed, names, device
         self.log: StepLog | None = None
         """If set, it records the steps of all vehicles."""
+        self._evaluated: tuple[Checkpoint, dict[str, torch.Tensor]] | None = None
         with attributed_to("the cloud"):
             self.task = make_task(self._class, parameters)
             self._model = build_model(self.task, None, seed)
@@ -161,13 +165,26 @@ class FleetTask:
     def on_vehicle(self, checkpoint: Checkpoint, vehicle: Trainer) -> Result:
         """Evaluate a version with a vehicle's data and personal tensors; its training goes on."""
         make_room(vehicle)
-        model, layout = vehicle.model, self.layout
-        before = layout.flatten(read_tensors(model))
-        tensors = layout.unflatten(checkpoint.vector, checkpoint.integers)
-        write_tensors(model, {n: each for n, each in tensors.items() if n not in vehicle.kept})
+        model, tensors = vehicle.model, self._tensors_of(checkpoint)
+        own = {name: each for name, each in state_of(model).items() if name in tensors}
+        before = {name: each.to(tensors[name].dtype, copy=True) for name, each in own.items()}
+        for name in own.keys() - vehicle.kept:
+            own[name].copy_(tensors[name])
         result = self.result(model, vehicle)
-        write_tensors(model, layout.unflatten(*before))
+        for name, each in state_of(model).items():  # The evaluation may have replaced a tensor.
+            if name in before:
+                each.copy_(before[name])
         return result
+
+    def _tensors_of(self, checkpoint: Checkpoint) -> dict[str, torch.Tensor]:
+        """Return a version's tensors on the device. All vehicles evaluate the same copy."""
+        if self._evaluated is None or self._evaluated[0] is not checkpoint:
+            arrays = self.layout.unflatten(checkpoint.vector, checkpoint.integers)
+            shared = {
+                n: torch.from_numpy(np.require(a, None, ["C", "W"])) for n, a in arrays.items()
+            }
+            self._evaluated = checkpoint, {n: each.to(self.device) for n, each in shared.items()}
+        return self._evaluated[1]
 
     def result(self, model: nn.Module, vehicle: Trainer | None) -> Result:
         """Evaluate any model on a vehicle's data, or the cloud's; a failure is in the result.

@@ -441,7 +441,7 @@ class SimulatedTrainer:
         if command.measures:
             self.on_trained(self.learner.evaluate(command, local[:]))
             return
-        vector = np.array(local[:])
+        vector = local[:]  # Usually a view, as a real trainer's shared memory is.
         with attributed_to(self.name):
             report = self._train(self.learner, replace(command, steps=steps), vector)
         self.on_steps(steps)
