@@ -52,7 +52,7 @@ jobs:
           python-version-file: .python-version
       - run: python -m pip install -c constraints.txt -e '.[dev]'
       - name: Downgrade PyTorch, and the libraries that depend on its version
-        run: python -m pip install torch==2.9.0 accelerate torchmetrics transformers
+        run: python -m pip install torch==2.10.0 accelerate torchmetrics transformers
       - run: python -m pytest tests/unit/vehicle/trainer tests/unit/library/task
 
   arm:

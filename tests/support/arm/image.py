@@ -32,7 +32,7 @@ PACKAGES = "libstdc++6 bash busybox-static can-utils coreutils iproute2 tzdata u
 MODULES = (
     "virtio_mmio virtio_blk virtio_net virtio-rng crc32c_generic ext4 9pnet_virtio 9p vcan can-raw"
 )
-TORCH_ON_PYPI = "torch==2.9.1"
+TORCH_ON_PYPI = "torch==2.10.0"
 """For aarch64, PyPI has this version as a CPU build, and the pinned one only with CUDA."""
 FILES = {
     "etc/passwd": "root:x:0:0::/root:/bin/bash\nhetertrain:x:999:999::/var/lib/car:/bin/bash\n",

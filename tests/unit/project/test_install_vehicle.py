@@ -120,7 +120,7 @@ def test_without_that_build_it_fails_with_the_reason_before_any_download(board: 
 
 
 @pytest.mark.parametrize(
-    ("arguments", "own"), [(["--predict-only"], ""), ([], "2.8.0a0+nv")], ids=["none", "vendor's"]
+    ("arguments", "own"), [(["--predict-only"], ""), ([], "2.10.0a0+nv")], ids=["none", "vendor's"]
 )
 def test_no_torch_is_sought_to_predict_or_in_place_of_the_owners(
     board: Board, arguments: list[str], own: str
@@ -132,6 +132,12 @@ def test_no_torch_is_sought_to_predict_or_in_place_of_the_owners(
     assert done.returncode == 0, done.stderr
     assert board.installed == before | {"hetertrain-1", "onnxruntime-1"}
     assert not [path for path in board.requests if "torch" in path]
+
+
+def test_a_torch_that_is_too_old_to_train_is_kept_only_to_predict(board: Board) -> None:
+    shutil.unpack_archive(write_wheel(board.folder, "torch", "2.9.1"), board.site, "zip")
+    assert (board.install().returncode, board.installed) == (1, {"torch-2.9.1"})
+    assert board.install("--predict-only").returncode == 0
 
 
 @pytest.mark.parametrize("arguments", [["--predict"], ["--extras", "can,vehicle"], ["another"]])

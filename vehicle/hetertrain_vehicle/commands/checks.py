@@ -35,7 +35,12 @@ from hetertrain_core.link.uplink.uplink import Uplink
 from hetertrain_vehicle.commands.probes import END_SECONDS, WITHOUT_CUDA, ProbeOutcome, run_probe
 from hetertrain_vehicle.commands.task_check import try_on_vehicle
 from hetertrain_vehicle.link.used_broker import used_broker
-from hetertrain_vehicle.releases.assignment import WITHOUT_TORCH, JobChoice, against_sandbox
+from hetertrain_vehicle.releases.assignment import (
+    WITHOUT_TORCH,
+    JobChoice,
+    against_sandbox,
+    against_torch,
+)
 from hetertrain_vehicle.releases.installed_package import InstalledPackage
 from hetertrain_vehicle.releases.report_check import check_reports
 from hetertrain_vehicle.running_settings import running_settings
@@ -182,6 +187,8 @@ def _check_task(
 ) -> DoctorFinding:
     """Train one step as a trainer does, or say why the vehicle has nothing to train."""
     task, declined = settings.task, _declined(choice)
+    if reason := against_torch():
+        return (failed if task or declined else warning)(reason, "upgrade PyTorch to train")
     if declined and choice is not None and choice.job is None:
         return declined
     if task is None:

@@ -53,6 +53,8 @@ from hetertrain_vehicle.releases.trust import SIGNER, check_trust, is_still_trus
 from hetertrain_vehicle.settings import VehicleSettings
 
 WITHOUT_TORCH = opted_out("task_unsupported: torch is missing")
+TORCH_OLDEST = "2.10"
+"""That of the extra ``vehicle``. Earlier versions cannot compile on Python 3.14."""
 DECLINED = "declined.json"
 """Tells the doctor why packages were not installed, because their downloads are deleted."""
 JOBS_KEPT = 8
@@ -362,7 +364,9 @@ def job_refusal(settings: VehicleSettings, wanted: WantedJob) -> str:
         return opted_out("its nodes train in loops of their own: hetertrain.join")
     if find_spec("torch") is None:  # Such a vehicle still receives releases, and predicts.
         return WITHOUT_TORCH
-    if not settings.task and (reason := _against_task(wanted, settings.directory)):
+    if (reason := against_torch()) or (
+        not settings.task and (reason := _against_task(wanted, settings.directory))
+    ):
         return f"task_unsupported: {reason}"
     if wanted.package and not settings.task:
         return against_packages(settings)
@@ -415,6 +419,14 @@ def against_sandbox(settings: VehicleSettings) -> str:
         return ""
     refusal = kernel_refusal(allow_older_landlock=settings.allow_older_landlock)
     return refusal + ("; see allow_weak_sandbox" if weaknesses(allow_older_landlock=True) else "")
+
+
+def against_torch() -> str:
+    """Say why the installed PyTorch is too old to train; empty: it is not, or there is none."""
+    with suppress(PackageNotFoundError):
+        if version_number(found := version("torch")) < version_number(TORCH_OLDEST):
+            return f"training needs PyTorch {TORCH_OLDEST} or later, and the vehicle has {found}"
+    return ""
 
 
 def facts_of(settings: VehicleSettings) -> dict[str, Value]:

@@ -50,6 +50,16 @@ def test_a_job_that_exceeds_the_control_group_is_refused(
     assert made.refused.keys() == {"j0", "j1"}
 
 
+@pytest.mark.parametrize(("torch", "refused"), [("2.9.1", {"j0"}), ("2.10.0a0+nv", set())])
+def test_a_pytorch_that_cannot_compile_declines_jobs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, torch: str, refused: set[str]
+) -> None:
+    monkeypatch.setattr("hetertrain_vehicle.releases.assignment.version", lambda _name: torch)
+    made = choice(tmp_path)
+    made.take(needing("cores >= 0"))
+    assert made.refused.keys() == refused
+
+
 @pytest.mark.parametrize(
     "devices", [{"nvidia0", "nvidiactl", "nvidia-uvm"}, {"nvgpu", "nvmap", "nvhost-ctrl-gpu"}]
 )
