@@ -16,6 +16,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from hetertrain_core.base import hardware
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.base.reasons import reasons_in
 from hetertrain_core.codec.payload import array
@@ -180,6 +181,13 @@ def test_a_bad_label_in_every_epoch_costs_one_restart(tmp_path, capfd, data):
 
 
 @on_gpu
+def test_a_bad_label_that_aborts_the_process_costs_one_restart(tmp_path, capfd):
+    with patch.object(hardware, "has_gpu", return_value=True), car_with(tmp_path, "abort") as car:
+        car.train(2)
+    assert devices(capfd) == [DEVICE, DEVICE], car.failures
+
+
+@on_gpu
 def test_a_bad_label_in_the_held_out_data_costs_one_restart(tmp_path, capfd):
     with car_with(tmp_path, "held-out") as car:
         car.train(2, EVALUATION)
@@ -215,6 +223,15 @@ def test_a_device_that_the_owner_has_named_is_never_left(tmp_path, capfd):
     with car_with(tmp_path, "kernel", trainer_device=DEVICE) as car:
         car.run(lambda: len(car.failures) == 2)
     assert devices(capfd) == [DEVICE, DEVICE], car.failures
+
+
+@on_gpu
+def test_a_crash_on_the_cpu_ends_its_trial(tmp_path, capfd):
+    with car_with(tmp_path, "kernel") as car:
+        car.run(lambda: car.failures and car.is_ready)
+        car.trainers.kill()
+        car.run(lambda: len(car.failures) == 3)
+    assert devices(capfd) == [DEVICE, "cpu", DEVICE], car.failures
 
 
 @on_gpu

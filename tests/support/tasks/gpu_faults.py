@@ -1,6 +1,8 @@
 """A classifier whose node's labels choose a fault that concerns its GPU. It can be packaged."""
 
+import faulthandler
 import os
+import resource
 import time
 
 import torch
@@ -32,7 +34,7 @@ class Faulty(Task):
             os.write(1, f"training on {self.device}\n".encode())
         if self.fault == "data" and not (node.data_directory / "trip").exists():
             torch.cat([])
-        inputs, labels = self.rows(is_bad=self.fault == "label")
+        inputs, labels = self.rows(is_bad=self.fault in ("label", "abort"))
         match node.labels.get("data", "shuffled"):
             case "list":
                 return list(zip(inputs.split(8), labels.split(8), strict=True))
@@ -65,6 +67,13 @@ class Faulty(Task):
                 raise NotImplementedError(
                     "'aten::histogram' with arguments from the 'CUDA' backend"
                 )
+            case "abort":
+                try:
+                    nn.functional.cross_entropy(model(inputs), labels).item()
+                except RuntimeError:  # As PyTorch does if it then frees pinned memory.
+                    faulthandler.disable()
+                    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+                    os.abort()
             case "memory":
                 torch.empty(9 << 30, dtype=torch.uint8, device=inputs.device)
             case "slow":

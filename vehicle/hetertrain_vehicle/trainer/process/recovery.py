@@ -89,6 +89,6 @@ class Recovery:
         if not failure.is_out_of_memory:
             return 0.0
         self._num_full += 1
-        if self._num_full == 1:
+        if self._num_full == 1 or self.has_left_gpu:
             return 0.0
         return retry_seconds(self._num_full - 1, FULL_SECONDS_MIN, FULL_SECONDS_MAX)

@@ -31,10 +31,12 @@ from hetertrain._sandbox.sandbox import (
     python_command,
 )
 from hetertrain._task import Node
+from hetertrain_core.base import hardware
 from hetertrain_core.base.errors import SettingsError, TrainError
 from hetertrain_core.base.reasons import Code, Coded
 from hetertrain_core.base.startup import large_imports
 from hetertrain_core.link.service import end_with_process
+from hetertrain_core.transport.pipes.pipe import TrainFailed
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.trainer.data.data_reading import cache_of, reading_data
 from hetertrain_vehicle.trainer.process.recovery import Recovery
@@ -75,6 +77,7 @@ class TrainerProcess:
         self.memory_mib = settings.trainer_memory_mib
         self.recovery = Recovery(settings.trainer_device)
         """Chooses each trainer's device and checks."""
+        self._has_aborted = False
 
     def count_cpu_seconds(self) -> float:
         """Return the processor time of all trainers so far, with what their tasks started."""
@@ -86,6 +89,7 @@ class TrainerProcess:
     def start(self) -> Connection:
         """Start a trainer, in place of the one before; return our end of its pipe."""
         self.stop()
+        self._has_aborted = False
         settings = self._settings.model_copy(update={"trainer_device": self.recovery.device})
         self._process, pipe = start_trainer(
             self._context, settings, self._code, checks_indices=self.recovery.checks_indices
@@ -102,14 +106,20 @@ class TrainerProcess:
         code = process.exitcode
         if code == REFUSED_EXIT_CODE and self._is_sandboxed:
             return "the sandbox cannot be entered: hetertrain vehicle doctor shows why"
-        if code == -signal.SIGABRT:  # PyTorch aborts if it frees pinned memory after losing CUDA.
-            self.recovery.checks_indices = True
+        self._has_aborted = code == -signal.SIGABRT
         if code == -signal.SIGKILL:
             return f"killed, perhaps because memory ran out; children had up to {peak} MiB"
         if (limit := self._settings.trainer_memory_mib) is not None:
             # Libraries that cannot be mapped fail with errors that do not name memory.
             return f"ended with code {code}, perhaps because trainer_memory_mib is only {limit}"
         return f"ended with code {code}; children had up to {peak} MiB"
+
+    def silent_failure(self) -> TrainFailed:
+        """Return what can be guessed of a trainer that has crashed or hung, and so said nothing."""
+        is_on_gpu = self.recovery.device != "cpu" and hardware.has_gpu()
+        # PyTorch aborts if it frees pinned memory after a failed assertion.
+        has_lost_gpu = is_on_gpu and self._has_aborted
+        return TrainFailed(error="", message="", is_on_gpu=is_on_gpu, has_lost_gpu=has_lost_gpu)
 
     def pause(self) -> None:
         """Stop the process where it is. Those that load its batches load a few more."""

@@ -101,7 +101,7 @@ class TrainerSupervisor:
         self._put = put
         self._log = log
         self._watchdog = Watchdog(trainers.patience_seconds, trainers.load_seconds)
-        own = trainers if isinstance(trainers, TrainerProcess) else None
+        self._own = own = trainers if isinstance(trainers, TrainerProcess) else None
         self._recovery = own.recovery if own else Recovery("cpu")
         self._memory_mib = own.memory_mib if own else None
         self._too_large: str | None = None
@@ -159,7 +159,7 @@ class TrainerSupervisor:
             self._start(now)
         elif now >= self._watchdog.late_at:
             self._trainers.kill()
-            self._lose(self._watchdog.lateness(), now)
+            self._on_silence(self._watchdog.lateness(), now)
         self._release_if_idle(now)
         is_told = self._ends_by < math.inf and self.driver.uplink.is_connected
         if is_told or now >= self._ends_by:
@@ -208,7 +208,7 @@ class TrainerSupervisor:
                 self._watchdog.ended(now)
                 self._log.info("trainer_ended", reason="it is idle")
             case None:
-                self._lose(self._trainers.ending(), now)
+                self._on_silence(self._trainers.ending(), now)
 
     def _without_pauses(self, report: Trained) -> Trained:
         """Take the pauses out of a report's time, because the trainer's clock runs on in them.
@@ -226,9 +226,7 @@ class TrainerSupervisor:
         pause = self._recovery.failed(failed, self._watchdog.worked_seconds(now))
         self._failure = self._explained(failed, failed.redacted or WITHHELD)
         self._lose(self._failure, now, unredacted=self._explained(failed, failed.message))
-        if self._recovery.has_left_gpu:
-            self._log.warning("gpu_unused", reason=_reason(failed, failed.message))
-        elif pause:
+        if pause:
             self._log.warning("trainer_postponed", seconds=pause, reason="out of memory")
             self._too_large, self._watchdog.start_at = self.driver.parameters, now + pause
         if failed.is_final and not self._is_known:
@@ -239,9 +237,12 @@ class TrainerSupervisor:
         if failed.is_out_of_memory:
             limit = f"; trainer_memory_mib is {self._memory_mib}" if self._memory_mib else ""
             text = Coded.of(Code.OUT_OF_MEMORY, text + limit)
-        if self._recovery.has_left_gpu:
-            text = Coded.of(Code.GPU_UNUSED, f"it trains on the CPU, as the GPU fails with {text}")
         return text
+
+    def _on_silence(self, reason: str, now: float) -> None:
+        if self._own is not None:
+            self._recovery.failed(self._own.silent_failure(), self._watchdog.worked_seconds(now))
+        self._lose(reason, now)
 
     def _on_ready(self, ready: TrainerReady, now: float) -> None:
         if not self._is_loaded:
@@ -337,6 +338,12 @@ class TrainerSupervisor:
         self._life += 1  # What the old one may still say is no longer of interest.
         self.close()
         self._watchdog.failed(now)
+        if self._recovery.has_left_gpu:
+            self._log.warning("gpu_unused", reason=unredacted or reason)
+            reason, unredacted = (
+                Coded.of(Code.GPU_UNUSED, f"it trains on the CPU, because the GPU fails: {each}")
+                for each in (reason, unredacted or reason)
+            )
         self.driver.trainer_failed(reason, now, unredacted=unredacted)
 
     def _read(self, pipe: AgentEnd, life: int) -> None:
