@@ -6,11 +6,12 @@ import sys
 import time
 from collections.abc import Iterable
 from functools import cache
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from hetertrain import Batch, Node, Task
+from hetertrain import Node, Task
 from hetertrain_bench.speed import timed_networks
 
 _held_out = cache(timed_networks.examples)
@@ -31,7 +32,7 @@ class ResNet(Task):
         """Return an example for the export."""
         return timed_networks.examples(self.name, "cpu", 0, 2)[0] / 128 - 1
 
-    def train_batches(self, node: Node) -> Iterable[Batch]:
+    def train_batches(self, node: Node) -> Iterable[Any]:
         """Return the car's loader."""
         own = timed_networks.examples(self.name, node.device, node.seed, timed_networks.EXAMPLES)
         return timed_networks.loader(*own, node.device)
@@ -41,7 +42,7 @@ class ResNet(Task):
         del node
         return timed_networks.EXAMPLES
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
         """Return the cross-entropy."""
         return timed_networks.loss_of(model, batch)
 
@@ -63,7 +64,7 @@ class Counting(ResNet):
 
     _steps, _printed_at = 0, 0.0
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
         """Count a step, and return the cross-entropy."""
         loss = super().loss(model, batch)
         Counting._steps += model.training

@@ -200,7 +200,8 @@ class Stages:
         """Return the device of this name, as ``find_device`` does, and tell the caller."""
         from hetertrain._task.device import AUTO, find_device
 
-        self._send("device", (device := find_device(name), ""))  # Naming it may already fail.
+        self._send("device", (name, ""))  # Finding it may already fail.
+        device = find_device(name)
         self._send("device", (device, describe_device(device, is_chosen=name != AUTO)))
         return device
 
