@@ -268,13 +268,14 @@ class SignalTask(Task):
         import torch
         from torch.utils.data import DataLoader
 
-        from hetertrain._task.device import called_on_device, move
+        from hetertrain._task.device import device_of, move
 
         if node is None:
             return {}
         held_out: Any = self.windows(node, held_out=True)
         sums = dict.fromkeys(("loss",) if self.target is None else TARGET_METRICS, 0.0)
-        with torch.no_grad(), called_on_device(model) as device:
+        device = device_of(model)
+        with torch.no_grad():
             for batch in DataLoader(held_out, self.batch_size):
                 if self.target is None:
                     sums["loss"] += float(self.loss(model, move(batch, device))) * len(batch)

@@ -17,7 +17,7 @@ from torch.utils import _pytree
 
 from hetertrain._export.verification import Call
 from hetertrain._task import Node, Task, evaluate
-from hetertrain._task.device import called_from_processor, uncompiled
+from hetertrain._task.device import uncompiled
 from hetertrain._task.failures import cause_of
 from hetertrain_core.evaluation.evaluation import Headline, Result, choose_headline, summarise
 from hetertrain_core.learning.metrics import EXAMPLES
@@ -68,7 +68,7 @@ def score(task: Task, node: Node | None, model: nn.Module, handler: Handler | No
         return result
 
     try:
-        with uncompiled(), intercepted(parts_of(model), watch), called_from_processor(model):
+        with uncompiled(), intercepted(parts_of(model), watch):
             found.metrics, found.examples = evaluate(task, model, node)
     except (Exception, SystemExit) as error:  # the user's code may raise anything
         found.failure = cause_of(error)

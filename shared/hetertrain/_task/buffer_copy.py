@@ -4,62 +4,97 @@ BatchNorm's statistics or a recurrent layer's hidden state.
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from itertools import compress
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import isfinite
-from typing import TypeGuard
+from operator import attrgetter
+from typing import Any, TypeGuard
 
 import torch
 from torch import Tensor, nn
 
 from hetertrain._task.attributes import AttributeCopy
+from hetertrain._task.readings import grouped, read
 
 COPIED_BYTES_MAX = 4 << 20
 """The smallest buffers are copied first. The statistics of a ResNet-50 take 0.2 MB."""
+COPIED_CLASSES: tuple[type, ...] = (Tensor,)
+"""A subclass may wrap other tensors, as quantised weights do, and cannot be joined with others."""
+_NUM_BYTES = attrgetter("nbytes")
 
 
 class BufferCopy:
     """A model's buffers and plain attributes as they were before one step."""
 
-    def __init__(self, model: nn.Module, room_bytes: int = COPIED_BYTES_MAX) -> None:
-        modules = _modules_of(model)
+    def __init__(
+        self,
+        model: nn.Module,
+        room_bytes: int = COPIED_BYTES_MAX,
+        is_constant: Callable[[nn.Module], bool] | None = None,
+    ) -> None:
+        """The buffers of a module that ``is_constant`` are neither copied nor checked."""
+        self.modules = modules = _modules_of(model)
         self._attributes = AttributeCopy(modules)
-        buffers = [(m, name, each) for m in modules for name, each in m._buffers.items()]
-        self._copies: dict[Tensor, Tensor] = {}
+        owners = [m for m in modules if m._buffers and not (is_constant and is_constant(m))]
+        buffers = [(m, name, each) for m in owners for name, each in m._buffers.items()]
+        chosen: dict[int, Tensor] = {}
         for tensors in ([each for _, _, each in buffers], self._attributes.tensors):
-            if not tensors:
-                continue
-            for each in sorted(filter(_is_copyable, tensors), key=lambda each: each.nbytes):
-                if each not in self._copies and each.nbytes <= room_bytes:
+            for each in sorted(filter(_is_copyable, tensors), key=_NUM_BYTES):
+                if id(each) not in chosen and each.nbytes <= room_bytes:
                     room_bytes -= each.nbytes
-                    self._copies[each] = each.detach().clone()
-        self._buffers = [
-            (m, name, b) for m, name, b in buffers if b is not None and b in self._copies
-        ]
+                    chosen[id(each)] = each
+        self._joined = list(_joined(list(chosen.values())))
+        self._buffers = [(m, n, b) for m, n, b in buffers if b is not None and id(b) in chosen]
+
+    def floats(self) -> list[Tensor]:
+        """Return the present tensors of the copied buffers that could be NaN or infinite."""
+        now = (m._buffers[name] for m, name, _ in self._buffers if name in m._buffers)
+        return list(filter(_has_floats, now))
 
     def spoiled(self) -> str:
         """Name a copied buffer that was finite and no longer is; empty: there is none."""
-        if not self._buffers:
-            return ""
-        now = finite_flags([getattr(module, name, None) for module, name, _ in self._buffers])
-        suspects = [
-            each for each, is_finite in zip(self._buffers, now, strict=True) if not is_finite
-        ]
-        before = finite_flags([self._copies[buffer] for _, _, buffer in suspects])
-        return next((name for _, name, _ in compress(suspects, before)), "")
+        now = [getattr(module, name, None) for module, name, _ in self._buffers]
+        copies = {id(tensor): before for tensor, before in self._copies()}
+        flags = finite_flags([*now, *(copies[id(each)] for _, _, each in self._buffers)])
+        rows = zip(self._buffers, flags, flags[len(now) :], strict=False)
+        return next((each[1] for each, is_finite, was in rows if was and not is_finite), "")
 
     def restore(self) -> None:
         """Restore the attributes, and give the copied tensors their earlier values."""
         self._attributes.restore()
-        for tensor, before in self._copies.items():
+        for tensor, before in self._copies():
             if tensor.shape != before.shape:
-                tensor.data = before
+                tensor.data = before.clone()
             elif not torch.equal(tensor, before):
                 tensor.data.copy_(before)
         for module, name, buffer in self._buffers:
             if name not in module._non_persistent_buffers_set:  # A cache goes with the attributes.
                 module._buffers[name] = buffer
+
+    def _copies(self) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield each copied tensor with its earlier values."""
+        for tensors, shapes, values in self._joined:
+            parts = values.split([each.numel() for each in shapes])
+            yield from zip(tensors, map(Tensor.view, parts, shapes, strict=True), strict=True)
+
+
+def _joined(tensors: list[Tensor]) -> Iterator[tuple[list[Tensor], list[torch.Size], Tensor]]:
+    """Copy tensors in one operation for each device and type of number.
+
+    Yields:
+        The tensors of one such group, their shapes, and their values as one vector.
+    """
+    # Quantised tensors each have their own scale, which a joined one would lose.
+    groups = [[each] for each in tensors if each.is_quantized]
+    groups += [alike for alike, _ in grouped([each for each in tensors if not each.is_quantized])]
+    for alike in groups:
+        shapes = [each.shape for each in alike]
+        # Under autocast, ``cat`` refuses the other 16-bit type.
+        with torch.no_grad(), torch._C._DisableAutocast():
+            if any(shapes):
+                values = torch.cat([t if t.ndim == 1 else t.reshape(-1) for t in alike])
+            else:
+                values = torch.stack(alike)
+        yield alike, shapes, values
 
 
 def _modules_of(model: nn.Module) -> list[nn.Module]:
@@ -73,12 +108,17 @@ def _modules_of(model: nn.Module) -> list[nn.Module]:
     return list(found)
 
 
-def _is_copyable(tensor: Tensor | None) -> TypeGuard[Tensor]:
-    return type(tensor) is Tensor and _is_dense(tensor) and 0 not in tensor.stride()
+def _is_copyable(tensor: Any) -> TypeGuard[Tensor]:
+    return type(tensor) in COPIED_CLASSES and _is_dense(tensor) and 0 not in tensor.stride()
 
 
 def _is_dense(tensor: Tensor) -> bool:
     return tensor.layout is torch.strided and not (tensor.is_nested or tensor.is_meta)
+
+
+def _has_floats(tensor: Any) -> TypeGuard[Tensor]:
+    is_float = tensor is not None and tensor.is_floating_point() and tensor.element_size() > 1
+    return is_float and _is_dense(tensor) and tensor.numel() > 0
 
 
 def are_finite(tensors: Iterable[Tensor | None]) -> bool:
@@ -89,19 +129,14 @@ def are_finite(tensors: Iterable[Tensor | None]) -> bool:
 def finite_flags(tensors: Sequence[Tensor | None]) -> list[bool]:
     """Tell for each tensor whether it has neither NaN nor infinity. Only dense floats can fail.
 
-    All results come from a device in one transfer, because each transfer waits for the device.
+    If all are finite, that takes one transfer from a device.
     """
     flags = [True] * len(tensors)
-    by_device = defaultdict[torch.device, dict[int, tuple[Tensor, Tensor]]](dict)
-    for index, each in enumerate(tensors):
-        is_float = each is not None and each.is_floating_point() and each.element_size() > 1
-        if each is not None and is_float and _is_dense(each) and each.numel():
-            # The extremes propagate NaN, need no temporary, and unlike a sum cannot overflow.
-            by_device[each.device][index] = each.detach().aminmax()
-    for extremes in by_device.values():
-        # Under autocast, ``stack`` refuses the other 16-bit type.
-        values = (value for pair in extremes.values() for value in pair)
-        stacked = torch.stack([v.float() if v.element_size() == 2 else v for v in values])
-        for index, pair in zip(extremes, stacked.cpu().view(-1, 2).tolist(), strict=True):
-            flags[index] = all(map(isfinite, pair))
+    floats = {index: each for index, each in enumerate(tensors) if _has_floats(each)}
+    norms = dict(zip(floats, read(others=list(floats.values()))[2], strict=True))
+    # A norm also overflows with large finite values, which the extremes do not.
+    doubted = [index for index, norm in norms.items() if not isfinite(norm)]
+    extremes = read([value for index in doubted for value in floats[index].detach().aminmax()])[0]
+    for index, pair in zip(doubted, zip(extremes[::2], extremes[1::2], strict=True), strict=True):
+        flags[index] = all(map(isfinite, pair))
     return flags

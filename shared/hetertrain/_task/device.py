@@ -1,15 +1,14 @@
 """Where a trainer computes: on the processor, or on a graphics card if there is one.
 
-A task need not know. Its batches are moved there, and when it measures, its model can be called
-from the processor. The random generators are seeded and restored here too, because each device has
-its own.
+A task need not know. Its batches are moved there, and when it evaluates, its model can be called
+with tensors of either device. The random generators are seeded and restored here too, because each
+device has its own.
 """
 
 from __future__ import annotations
 
 import random
 import sys
-import threading
 from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -20,23 +19,25 @@ import numpy as np
 import torch
 from torch import nn
 
+from hetertrain._task.readings import upload
 from hetertrain_core.base.errors import TrainError
 
 AUTO = "auto"
 NUMPY_SEEDS = 1 << 32
 _CPU = torch.device("cpu"), "cpu"
-_thread = threading.local()
-"""Has ``stays_on_device``. Compiled code traces hooks, and could not read a ``ContextVar``."""
 
 
 def find_device(name: str) -> str:
-    """Return the device of this name; for ``auto``, the one that is there.
+    """Return the device of this name; for ``auto``, the GPU's type, or else ``cpu``.
+
+    Apple's GPUs lack 64-bit floats, so ``auto`` does not choose them.
 
     Raises:
         TrainError: it cannot be used.
     """
     if name == AUTO:
-        return "cuda" if torch.cuda.is_available() else "cpu"
+        found = torch.accelerator.current_accelerator(check_available=True)
+        return "cpu" if found is None or found.type == "mps" else found.type
     try:
         torch.empty(0, device=name)
     except (AssertionError, RuntimeError) as error:  # A torch without CUDA raises the first.
@@ -54,7 +55,7 @@ def move(value: Any, device: torch.device | str) -> Any:
     """Return a batch with its tensors on a device; what holds them may be nested."""
     if device in _CPU:  # A copy to it that does not block may be read before it has arrived.
         return map_tensors(lambda each: each if each.is_cpu else each.to(device), value)
-    return map_tensors(lambda each: each.to(device, non_blocking=True), value)
+    return map_tensors(lambda each: upload(each, device), value)
 
 
 def map_tensors(
@@ -84,30 +85,38 @@ def map_tensors(
             return other(value)
 
 
+def tensors_of(batch: object) -> Iterator[torch.Tensor]:
+    """Yield the tensors of a batch, in which they may be nested."""
+    if isinstance(batch, torch.Tensor):
+        yield batch
+    elif isinstance(batch, Mapping | list | tuple):
+        for part in batch.values() if isinstance(batch, Mapping) else batch:
+            yield from tensors_of(part)
+
+
 @contextmanager
 def called_from_processor(model: nn.Module) -> Iterator[None]:
-    """Let code that knows no device call a model: inputs are moved to it, and outputs back."""
-    device = device_of(model)
+    """Let code that knows no device call a model on a GPU.
+
+    If all tensors of a call are on the CPU, they are moved to the model, and its outputs back. A
+    caller that has put any of them on the GPU knows the device, and its call stays as it is.
+    """
+    device, is_from_cpu = device_of(model), list[bool]()
+    if device.type == "cpu" or isinstance(model, torch.jit.ScriptModule):  # That takes no hooks.
+        yield
+        return
 
     def take(_model: nn.Module, inputs: Any, named: Any) -> Any:
-        stays = getattr(_thread, "stays_on_device", False)
-        return None if stays else (move(inputs, device), move(named, device))
+        is_from_cpu.append(all(each.is_cpu for each in tensors_of((inputs, named))))
+        if not is_from_cpu[-1]:
+            return None
+        return map_tensors(lambda each: each.to(device), (inputs, named))
 
     def give(_model: nn.Module, _inputs: Any, output: Any) -> Any:
-        return None if getattr(_thread, "stays_on_device", False) else move(output, "cpu")
+        return move(output, "cpu") if is_from_cpu.pop() else None
 
     with model.register_forward_pre_hook(take, with_kwargs=True), model.register_forward_hook(give):
         yield
-
-
-@contextmanager
-def called_on_device(model: nn.Module) -> Iterator[torch.device]:
-    """Suspend ``called_from_processor`` for code that moves its batches to the yielded device."""
-    before, _thread.stays_on_device = getattr(_thread, "stays_on_device", False), True
-    try:
-        yield device_of(model)
-    finally:
-        _thread.stays_on_device = before
 
 
 def seed_rng(seed: int, *, seeds_devices: bool = True) -> None:

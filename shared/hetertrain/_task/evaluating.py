@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from math import isfinite
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from hetertrain._task.failures import code_of, summarise
 from hetertrain._task.interface import MODEL_SEED, Batch, Node, Task
@@ -53,23 +53,36 @@ def evaluate(
     The model is evaluated in eval mode under a fixed seed, which ``open_batches`` may have chosen.
     Afterwards its modes, buffers, plain attributes and trainable parameters and the global random
     generators are as before. A torchmetrics object of the model or the task counts only this
-    evaluation's updates.
+    evaluation's updates. The model may be on any device, wherever the task keeps its own tensors.
 
     Raises:
         TrainError: what the task returns are no metrics.
     """
     import torch
 
-    from hetertrain._task.device import forked_rng
+    from hetertrain._task.device import called_from_processor, forked_rng
     from hetertrain._task.metric_objects import fresh_metrics
+    from hetertrain._task.mixed_devices import run_beside
 
     seed = node.seed if node and getattr(task, "_may_draw_split", False) else MODEL_SEED
-    with _preserved(model), fresh_metrics(task, model), forked_rng(model, seed):
-        model.eval()
-        with torch.set_grad_enabled(torch.is_grad_enabled()):  # The task may leave them off.
-            returned = task.evaluate(model, node)
-        with torch.no_grad():  # Else torch warns when a loss becomes a number.
-            metrics = check_metrics(returned)
+
+    def attempt() -> tuple[Any, dict[str, float]]:
+        with (
+            called_from_processor(model),
+            _preserved(model),
+            fresh_metrics(task, model),
+            forked_rng(model, seed),
+        ):
+            model.eval()
+            with torch.set_grad_enabled(torch.is_grad_enabled()):  # The task may leave them off.
+                returned = task.evaluate(model, node)
+            with torch.no_grad():  # Else torch warns when a loss becomes a number.
+                return returned, check_metrics(returned)
+
+    moves = getattr(task, "_evaluation_mixes", False)
+    (returned, metrics), refusal = run_beside(model, attempt, moves=moves)
+    if refusal is not None:
+        task._evaluation_mixes = True
     examples = examples_in(metrics)
     if examples is not None:
         del metrics[EXAMPLES]

@@ -127,6 +127,14 @@ def place_of(error: BaseException, code: Path | None = None) -> str:
     return ""
 
 
+def place_in(frame: FrameType, code: Path | None = None) -> str:
+    """Return the innermost line of a task's own code among the calls that have led to a frame."""
+    for each, line in traceback.walk_stack(frame):
+        if file := _own_file(each.f_code.co_filename, _package_of(each), code):
+            return f"{file}:{line}"
+    return ""
+
+
 def _frames(error: BaseException) -> Iterator[tuple[str, int, str]]:
     """Yield the file, line and package of each call that led to an error, the innermost last."""
     for frame, line in traceback.walk_tb(error.__traceback__):

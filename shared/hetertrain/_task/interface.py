@@ -159,6 +159,8 @@ class Task(ABC):
     shapes of tensors can be set only together with the task's code."""
     _may_draw_split: bool = False
     """Whether ``train_batches`` has drawn random numbers; see ``open_batches``."""
+    _evaluation_mixes: bool = False
+    """Whether ``evaluate`` has mixed tensors of two devices; see ``mixed_devices``."""
 
     def __init_subclass__(cls) -> None:
         """Set ``parameters`` to the defaults of the subclass's ``Parameters``.
@@ -252,9 +254,8 @@ class Task(ABC):
         examples.
 
         Args:
-            model: the model to evaluate, in eval mode. Gradients are not switched off. On a GPU,
-                a call of the whole model takes and returns CPU tensors, but its submodules,
-                parameters and buffers stay on the GPU.
+            model: the model to evaluate, in eval mode. Gradients are not switched off. On a GPU, it
+                returns its outputs on the device of the inputs that it is called with.
             node: the node whose held-out data is used, or None for the cloud's data.
 
         Returns:

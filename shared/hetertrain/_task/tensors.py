@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
@@ -21,6 +21,8 @@ COUNTERS_MAX = 1024
 """A larger integer buffer is a table or a mask, which training leaves alone."""
 
 FLOAT_BYTES = 4
+ALIGNMENT_BYTES = 16
+"""The size of the widest number, which is a complex one."""
 
 COMPILED = "_orig_mod."
 """What ``torch.compile`` puts into the names of a module's tensors."""
@@ -184,18 +186,56 @@ class StateArrays(Mapping[str, Array]):
         return len(self._state)
 
 
+def fetch_tensors(model: nn.Module, names: Collection[str]) -> Mapping[str, Array]:
+    """Return ``read_tensors``, after copying the named tensors from their device all at once."""
+    import torch
+
+    state = state_of(model)
+    remote = {n: each for n, each in state.items() if n in names and not each.is_cpu}
+    if remote:
+        for (name, tensor), staged in zip(remote.items(), _staging(remote.values()), strict=True):
+            state[name] = staged.copy_(tensor, non_blocking=True)
+        for device in {each.device for each in remote.values()}:
+            torch.get_device_module(device).synchronize(device)
+    return StateArrays(state)
+
+
 def write_tensors(model: nn.Module, tensors: Mapping[str, Array]) -> None:
     """Copy arrays into a module's state in place, wherever it lies; tensors that are not named stay
     as they are.
     """
     import torch  # Whoever has a module has it loaded.
 
+    written = {name: each for name, each in state_of(model).items() if name in tensors}
+    staging = iter(_staging([each for each in written.values() if not each.is_cpu]))
     with torch.no_grad():
-        for name, tensor in state_of(model).items():
-            if name in tensors:
-                array = np.asarray(tensors[name])
-                # PyTorch cannot share the memory of a read-only array.
-                tensor.copy_(torch.from_numpy(array if array.flags.carray else array.copy()))
+        for name, tensor in written.items():
+            array = np.asarray(tensors[name])
+            # PyTorch cannot share the memory of a read-only array.
+            source = torch.from_numpy(array if array.flags.carray else array.copy())
+            if tensor.is_cpu:
+                tensor.copy_(source)
+            else:
+                tensor.copy_(next(staging).copy_(source), non_blocking=True)
+
+
+def _staging(tensors: Collection[torch.Tensor]) -> list[torch.Tensor]:
+    """Return an empty twin on the CPU for each tensor of a device, all in one pinned vector.
+
+    A device copies to and from pinned memory without making the CPU wait for each tensor. PyTorch
+    reuses that memory once those copies have ended.
+    """
+    import torch
+
+    if not tensors:
+        return []
+    sizes = [-(-each.nbytes // ALIGNMENT_BYTES) * ALIGNMENT_BYTES for each in tensors]
+    is_pinned = any(each.is_cuda for each in tensors)
+    parts = torch.empty(sum(sizes), dtype=torch.uint8, pin_memory=is_pinned).split(sizes)
+    return [
+        part[: each.nbytes].view(each.dtype).view(each.shape)
+        for part, each in zip(parts, tensors, strict=True)
+    ]
 
 
 def layout_of(task: Task, model: nn.Module) -> ParameterLayout:

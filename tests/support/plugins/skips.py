@@ -12,7 +12,7 @@ import pytest
 from hetertrain_core.base.text import many
 from tests.support.programs import MISSING
 
-ALLOWED = ("only root can act as other users",)
+ALLOWED = ("only root can act as other users", "only script/test-gpu has a real GPU")
 FILES_SHOWN = 8
 
 

@@ -14,14 +14,18 @@ from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
+from torch.overrides import handle_torch_function, has_torch_function_unary
 from torch.utils import backend_registration
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from hetertrain._task import buffer_copy
 from hetertrain.site import profile
 
 FREE_BYTES = 3 << 30
 aten = torch.ops.aten
+INDEXING = aten.index.Tensor, aten.index_put.default, aten.index_put_.default
+"""These take indices on the CPU."""
 
 
 class GpuTensor(torch.Tensor):
@@ -37,6 +41,16 @@ class GpuTensor(torch.Tensor):
     def untyped_storage(self):
         return self.host.untyped_storage()
 
+    def numpy(self, *, force=False):
+        if has_torch_function_unary(self):
+            return handle_torch_function(lambda t: t.numpy(force=force), (self,), self)
+        if not force:
+            raise TypeError("can't convert gpu:0 device type tensor to numpy")
+        return self.detach().cpu().numpy()
+
+    def tolist(self):
+        return self.detach().cpu().tolist()
+
     @classmethod
     def __torch_dispatch__(cls, operation, _types, args=(), kwargs=None):
         return run(operation, args, kwargs or {})
@@ -49,12 +63,20 @@ class Factories(TorchDispatchMode):
         return run(operation, args, kwargs or {})
 
 
+def _check_devices(operation, args, tensors):
+    if operation in INDEXING and isinstance(args[0], GpuTensor):
+        tensors = [each for each in args[2:] if isinstance(each, torch.Tensor)]
+    is_written = operation._schema.is_mutable and getattr(args[0], "is_cpu", False)
+    if is_written or any(t.is_cpu and t.dim() for t in tensors):
+        raise RuntimeError(f"Expected all tensors to be on the same device, in {operation}")
+
+
 def run(operation, args, kwargs):
     tensors = [each for each in tree_leaves((args, kwargs)) if isinstance(each, torch.Tensor)]
     is_on_gpu = any(isinstance(each, GpuTensor) for each in tensors)
     if is_on_gpu and operation is not aten.copy_.default:
         assert "c10d" not in operation.namespace, f"{operation} got a GPU tensor"
-        assert not any(t.is_cpu and t.dim() for t in tensors), f"{operation} mixes GPU and CPU"
+        _check_devices(operation, args, tensors)
     if target := kwargs.get("device"):
         is_on_gpu = target.type == "gpu"
         kwargs = kwargs | {"device": torch.device("cpu") if is_on_gpu else target}
@@ -81,6 +103,9 @@ class Driver(backend_registration._DummyBackendModule):
     def mem_get_info(self, _device):
         return FREE_BYTES, FREE_BYTES
 
+    def get_amp_supported_dtype(self):
+        return [torch.float16, torch.bfloat16]
+
     def synchronize(self, *_):
         """Nothing is asynchronous."""
 
@@ -98,6 +123,15 @@ class Driver(backend_registration._DummyBackendModule):
 def register():
     backend_registration._setup_privateuseone_for_python_backend("gpu", Driver())
     dist.Backend.default_device_backend_map["gpu"] = "nccl"
+    kernels, others = torch.library.Library("aten", "IMPL"), torch.library.Library("_", "IMPL")
+    # A copy to the device begins with this operation, also where dispatch modes are off.
+    kernels.impl("empty_strided", _empty_strided, "PrivateUse1")
+    others.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")  # It casts nothing.
+    return kernels, others  # Their registrations last as long as they do.
+
+
+def _empty_strided(size, stride, **options):
+    return GpuTensor(torch.empty_strided(size, stride, dtype=options.get("dtype")))
 
 
 @contextmanager
@@ -133,6 +167,8 @@ def machine_with(uuid, *, has_nccl=True):
             dist, init_process_group=init_process_group, is_nccl_available=lambda: has_nccl
         ),
         patch.object(torch, "tensor", tensor),
+        patch.object(torch.Tensor, "pin_memory", lambda each, *_: each.clone()),
+        patch.object(buffer_copy, "COPIED_CLASSES", (torch.Tensor, GpuTensor)),
         patch.object(profile, "PROBE_BYTES_MAX", profile.PROBE_BYTES_MIN),  # Saves CPU time.
         torch.autograd.set_multithreading_enabled(False),
         Factories(),

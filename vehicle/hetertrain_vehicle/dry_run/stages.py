@@ -39,7 +39,6 @@ from hetertrain._task import (
     make_task,
     read_tensors,
 )
-from hetertrain._task.device import called_from_processor
 from hetertrain._task.failures import causes, describe
 from hetertrain._task.private import SUITABILITY_KEY, examine
 from hetertrain_core import codec
@@ -172,6 +171,12 @@ class _DryRunStages:
         if trainer is not None or (exported and self._class.export is not Task.export):
             self._compare(trainer, exported)
             self._answer()
+        if node is not None:
+            del trainer
+            self._free(None)
+            imported = self._split.imported_again(self._class)
+            self._findings += inspection.inspect_devices(imported, self._asked["parameters"], node)
+            self._answer()
 
     def visit(self) -> None:
         """Call each of the task's methods that may load a hub's file, with as little work as
@@ -238,7 +243,10 @@ class _DryRunStages:
             return None
         data = self._stages.data_directory = self._asked["data"] and Path(self._asked["data"])
         parameters = self._cloud.task.parameters
-        return Node(**self._asked["node"], data_directory=data, parameters=parameters)
+        device = self._stages.use_device(self._asked["device"])
+        return Node(
+            **self._asked["node"], data_directory=data, parameters=parameters, device=device
+        )
 
     def _live(self, node: Node) -> Trainer:
         """Be a vehicle for two trips; return its trainer, which holds the second version."""
@@ -312,7 +320,6 @@ class _DryRunStages:
         task, began = trainer.task, monotonic()
         schedules = trainer.schedules.state
         with (
-            called_from_processor(trainer.model),
             self._real.recorded(trainer.model),
             self._split.evaluating(trainer.model),
         ):

@@ -16,7 +16,6 @@ from torch import nn
 
 from hetertrain._task import Node, Task, evaluate
 from hetertrain._task.attributes import AttributeCopy, give_copies
-from hetertrain._task.device import called_from_processor
 from hetertrain_core.evaluation.evaluation import Result, choose_headline
 from hetertrain_core.evaluation.outliers import AGREEMENT, agreement
 from hetertrain_core.learning.metrics import METRICS_MAX
@@ -49,7 +48,7 @@ def probe(
         stand_in = copy(task)
         for owner in (stand_in, *model.modules()):
             give_copies(owner)
-        with model.register_forward_hook(mixer), called_from_processor(model):
+        with model.register_forward_hook(mixer):
             chance = evaluate(stand_in, model, node)[0][headline.name]
     except Exception:  # the user's code may raise anything, above all on mixed outputs
         return {}

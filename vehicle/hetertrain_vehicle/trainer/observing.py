@@ -11,7 +11,7 @@ Compiled code does not call these functions, and stays compiled. An observer lea
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from functools import cache
 from typing import Any
@@ -22,6 +22,8 @@ from torch._subclasses.fake_tensor import FakeTensor
 from torch._subclasses.functional_tensor import FunctionalTensor
 from torch.jit._builtins import _find_builtin, _register_builtin
 from torch.utils._python_dispatch import _disable_current_modes
+
+from hetertrain._task.readings import is_capturing
 
 Function = tuple[Any, str]
 """The module of a function, and its name."""
@@ -103,20 +105,20 @@ def _wrapper(function: Function, own: Callable[..., Any]) -> Callable[..., Any]:
     if (operator := _find_builtin(own)) is not None:  # type: ignore[no-untyped-call]  # torch leaves it untyped
         _register_builtin(call, operator)
     # Between the pieces of a compiled function, Dynamo would compile the wrapper as another piece.
-    with suppress(AttributeError):  # PyTorch has this from 2.7 on.
-        frames: Any = torch._C._dynamo.eval_frame
-        skip = frames._FrameAction.SKIP
-        frames.set_code_exec_strategy(call.__code__, frames._FrameExecStrategy(skip, skip))
+    frames: Any = torch._C._dynamo.eval_frame
+    skip = frames._FrameAction.SKIP
+    frames.set_code_exec_strategy(call.__code__, frames._FrameExecStrategy(skip, skip))
     return call
 
 
 def _is_real(result: Tensor | None) -> bool:
-    """Tell a step's own call from one that is traced, transformed, or part of ``backward``."""
+    """Tell a step's own call from one that is traced, captured, transformed or in ``backward``."""
     return not (
         isinstance(result, _TRACED)
         or torch._C._current_graph_task_id() != -1
         or torch._C._are_functorch_transforms_active()
         or torch._C._is_tracing()
+        or is_capturing()
     )
 
 

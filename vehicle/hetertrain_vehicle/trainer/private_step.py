@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from hetertrain._task import COMPILED
+from hetertrain._task.readings import read
 from hetertrain_core.base.errors import TrainError
 from hetertrain_core.learning.layout import Integers, ParameterLayout, Vector
 
@@ -121,6 +122,7 @@ def _bounded(groups: Sequence[Sequence[torch.Tensor]], bound: float) -> Iterator
     with torch.no_grad():
         for pairs in copies:
             # The norm could overflow in half precision.
-            norm = math.hypot(*(float(torch.dist(new.float(), old.float())) for new, old in pairs))
+            distances = [torch.dist(new.float(), old.float()) for new, old in pairs]
+            norm = math.hypot(*read(distances)[0])
             for new, old in pairs if norm > bound else ():
                 new.sub_(old).mul_(bound / norm).add_(old)

@@ -39,19 +39,15 @@ from hetertrain._task import (
     read_tensors,
     write_tensors,
 )
-from hetertrain._task.device import (
-    called_from_processor,
-    device_of,
-    find_device,
-    forked_rng,
-    seed_rng,
-)
+from hetertrain._task.device import device_of, find_device, forked_rng, seed_rng
 from hetertrain._task.evaluating import not_finite, open_batches
 from hetertrain._task.failures import code_of, message_of, summarise
+from hetertrain._task.mixed_devices import run_beside
 from hetertrain._task.private import private_sgd, with_frozen
 from hetertrain._task.proximal import ProximalTerm
+from hetertrain._task.readings import values_of
 from hetertrain._task.redaction import redacted_message
-from hetertrain._task.tensors import check_model, check_optimizer
+from hetertrain._task.tensors import check_model, check_optimizer, fetch_tensors
 from hetertrain_core.base.errors import TaskError, TrainError
 from hetertrain_core.base.logging import get_logger
 from hetertrain_core.base.text import without_middle
@@ -137,6 +133,8 @@ class Trainer:
     _batches: Iterator[Batch] = field(init=False)
     _proximal: ProximalTerm | None = field(init=False, default=None)
     _accelerate: AccelerateState = field(init=False, default_factory=AccelerateState)
+    _mixes_devices: bool = field(init=False, default=False)
+    """Whether a step has used a tensor on the CPU together with one on the GPU."""
     _is_loaded: bool = field(init=False, default=False)
     _total_steps: int = field(init=False, default=0)
     _before_extra: TrainingProgress | None = field(init=False, default=None)
@@ -382,8 +380,7 @@ class Trainer:
 
     def measure(self) -> dict[str, float]:
         """Evaluate the model on the node's own held-out data."""
-        with called_from_processor(self.model):
-            return measure(self.task, self.model, self.node)
+        return measure(self.task, self.model, self.node)
 
     def evaluate(
         self, command: TrainCommand, vector: Vector, *, share_log: bool = False
@@ -400,8 +397,7 @@ class Trainer:
             trainer.load(vector, np.asarray(command.integers, np.int64))
             trainer.schedules.resume()  # A task may step its scheduler with the result.
             started = time.monotonic()
-            with called_from_processor(trainer.model):
-                metrics, examples = evaluate(trainer.task, trainer.model, trainer.node)
+            metrics, examples = evaluate(trainer.task, trainer.model, trainer.node)
             if self.asks_agreement:
                 seconds, rollback = time.monotonic() - started, trainer.checkpoint()
                 metrics |= probe(trainer.task, trainer.model, trainer.node, metrics, seconds)
@@ -454,7 +450,15 @@ class Trainer:
     def vector(self, into: Vector | None = None) -> tuple[Vector, Integers]:
         """Copy the local model, where given ``into``."""
         self._changed()
-        tensors = read_tensors(self.model)
+        return self._flatten(self._fetch(), into)
+
+    def _fetch(self) -> Mapping[str, Array]:
+        travelling = {p.name for p in self.layout.places if p.role.travels and not p.tied_to}
+        return fetch_tensors(self.model, travelling)
+
+    def _flatten(
+        self, tensors: Mapping[str, Array], into: Vector | None
+    ) -> tuple[Vector, Integers]:
         if self._buffers.withheld:
             tensors = ChainMap(self._buffers.withheld, tensors)  # type: ignore[arg-type]  # only read
         vector, integers = self.layout.flatten(tensors, into)
@@ -483,15 +487,16 @@ class Trainer:
             TrainError: a tensor is not finite, or as ``check``.
             TaskError: as ``check``.
         """
+        self._changed()  # It may write to a buffer.
         # What is not finite must not replace what was good.
-        name = self.layout.not_finite(read_tensors(self.model))
+        name = self.layout.not_finite(tensors := self._fetch())
         if name is not None:
             raise TrainError(
                 f"tensor {name!r} has a value that is not finite: lower the learning rate, or "
                 "check the data"
             ).data_free()
         self.check()
-        _, integers = self.vector(vector)
+        _, integers = self._flatten(tensors, vector)
         return integers
 
     def check(self) -> None:
@@ -551,8 +556,10 @@ class Trainer:
         """Return a function that restores the present counters, schedules and declared state."""
         before = self.num_steps, self._total_steps, self.schedules.state
         declared, gradients = self.declared.save(), self._accelerate.gradients
+        forget_labels = self.classes.checkpoint()
 
         def rollback() -> None:
+            forget_labels()
             self.num_steps, self._total_steps, self.schedules.state = before
             self._accelerate.gradients = gradients
             if declared:
@@ -572,19 +579,17 @@ class Trainer:
             TrainError: the loss is not finite.
         """
         started = time.monotonic()
-        self._modes.apply()
-        _clear_gradients(self._optimizer, self._parameters)
-        self.schedules.resume()
-        step = Step(number=self.num_steps, version=self.version, total=self._total_steps)
-        proximal = nullcontext() if self._proximal is None else self._proximal.applied()
-        accumulation = self._accelerate.applied(self._optimizer, self._parameters)
-        with proximal, self.moment.applied(), accumulation:
-            loss = self.task.local_step(self.model, self._optimizer, self._batches, step)
+        loss, refusal = run_beside(self.model, self._call_step, moves=self._mixes_devices)
+        if refusal is not None:
+            self._mixes_devices, kind = True, type(self.task)
+            text = "a tensor stays on the CPU, and is now copied in each step"
+            cause = summarise(refusal, code_of(kind.__module__), kind.loss, text=text)
+            get_logger().warning("tensor_on_cpu", cause=cause)
         self.num_steps += 1
         self._total_steps += 1
         self.schedules.note_step()
         if isinstance(loss, torch.Tensor):
-            loss = loss.item()
+            loss = loss.item() if loss.ndim else values_of(loss)
         elif loss is None:
             raise TaskError("local_step returned nothing: return the step's loss")
         elif isinstance(loss, Mapping | tuple | list):
@@ -601,6 +606,16 @@ class Trainer:
         if remaining > 0:
             time.sleep(remaining)
         return value
+
+    def _call_step(self) -> torch.Tensor | float:
+        self._modes.apply()
+        _clear_gradients(self._optimizer, self._parameters)
+        self.schedules.resume()
+        step = Step(number=self.num_steps, version=self.version, total=self._total_steps)
+        proximal = nullcontext() if self._proximal is None else self._proximal.applied()
+        accumulation = self._accelerate.applied(self._optimizer, self._parameters)
+        with proximal, self.moment.applied(), accumulation:
+            return self.task.local_step(self.model, self._optimizer, self._batches, step)
 
 
 def _clear_gradients(optimizer: torch.optim.Optimizer, parameters: list[nn.Parameter]) -> None:

@@ -9,7 +9,6 @@ from typing import Any, SupportsFloat
 import numpy as np
 
 from hetertrain._task.attributes import AttributeCopy
-from hetertrain._task.device import called_on_device
 from hetertrain._task.failures import cause_of
 from hetertrain.metrics import rmse
 from hetertrain_core.base.errors import TaskError
@@ -65,9 +64,8 @@ def _run(trainer: Any, loop: Any) -> Any:
     trainer.validating = True
     loop._results.clear()  # They may belong to another model, or to a run that has failed.
     try:
-        with called_on_device(module):
-            module.on_validation_model_zero_grad()
-            return loop.run()
+        module.on_validation_model_zero_grad()
+        return loop.run()
     except Exception:
         loop._results.reset()
         raise

@@ -328,7 +328,7 @@ def test_a_jacobian_of_unreduced_losses_still_works():
 
 def test_tensors_that_do_not_support_the_offset_train_without_it():
     class Opaque(torch.Tensor):
-        def numpy(self):
+        def tolist(self):
             raise NotImplementedError
 
     trainer = start(lambda net, x, y: cross_entropy(net(x), y.as_subclass(Opaque)))

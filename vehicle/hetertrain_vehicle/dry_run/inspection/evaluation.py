@@ -26,7 +26,6 @@ from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree
 
 from hetertrain._task import Node, evaluate
-from hetertrain._task.device import called_from_processor
 from hetertrain_core.base.acceptance import Finding
 from hetertrain_core.base.text import first_of
 from hetertrain_core.evaluation.evaluation import Result, headline_name
@@ -183,8 +182,7 @@ def _evaluate(trainer: Trainer, watcher: _Reads | None) -> dict[str, float]:
 
     stand_in: Any = copy(trainer.task)
     stand_in.evaluate = watched
-    with called_from_processor(trainer.model):
-        return evaluate(stand_in, trainer.model, trainer.node)[0]
+    return evaluate(stand_in, trainer.model, trainer.node)[0]
 
 
 def _has_others(reads: list[set[_Mark]]) -> bool:

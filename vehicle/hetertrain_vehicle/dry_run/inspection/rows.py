@@ -23,7 +23,7 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils import _pytree
 
 from hetertrain._task import evaluate
-from hetertrain._task.device import called_from_processor, device_of, move
+from hetertrain._task.device import device_of, move
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 ROWS_MAX, CALLS_MAX = 100_000, 4096
@@ -142,7 +142,7 @@ def read_held_out(
 ) -> ModelRows:
     """Return the rows that the task evaluates, up to the batch after which they are enough."""
     rows, model = ModelRows(), trainer.model
-    with rows.recorded(model, lambda: is_enough(rows)), called_from_processor(model):
+    with rows.recorded(model, lambda: is_enough(rows)):
         evaluate(trainer.task, model, trainer.node)
     return rows
 

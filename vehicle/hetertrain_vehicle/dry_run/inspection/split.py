@@ -69,7 +69,7 @@ class SplitCheck:
             node = replace(trainer.node, start=trainer.node.start + number, seed=seed)
             self.entropy.seconds_ahead = dict.fromkeys(unseeded, number * PARKED_SECONDS)
             try:
-                with self.entropy.applied(), self._imported_again(kind) as again:
+                with self.entropy.applied(), self.imported_again(kind) as again:
                     other = Trainer(make_task(again, parameters), node)
                     other.examples = other.ready().examples
                     yield other
@@ -115,7 +115,7 @@ class SplitCheck:
         return set(rows.digests[name]) <= set(self._evaluated.digests[name])
 
     @contextmanager
-    def _imported_again(self, kind: type[Task]) -> Iterator[type[Task]]:
+    def imported_again(self, kind: type[Task]) -> Iterator[type[Task]]:
         """Import the task's own modules again, as an ignition does: they may keep the split."""
         names = _own(sys.modules.keys() - self._modules_before, kind)
         before = {name: sys.modules.pop(name) for name in names}

@@ -3,12 +3,15 @@
 The loss and the buffers are checked when the task calls ``backward``, and the gradients before each
 optimiser's step. That holds for a task's own ``local_step`` too, and needs no copy of the weights.
 PyTorch has no hook for ``backward``, so that function is wrapped while the step lasts.
+
+Each check waits for a GPU. The default step does nothing between its backward pass and its
+optimiser's step, so all its values are read together after that pass.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import cache
 from math import isfinite
@@ -23,9 +26,11 @@ from hetertrain._task.attributes import AttributeCopy
 from hetertrain._task.buffer_copy import BufferCopy, are_finite
 from hetertrain._task.device import forked_rng
 from hetertrain._task.interface import MODEL_SEED
+from hetertrain._task.readings import is_capturing, norms_of, read
 from hetertrain_core.base.errors import TrainError
 from hetertrain_vehicle.trainer.bad_batches.libraries import LibraryState, Wrapped
 from hetertrain_vehicle.trainer.bad_batches.task_attributes import TaskAttributes
+from hetertrain_vehicle.trainer.batch_norm.holding import is_held
 
 ADVICE = "lower the learning rate, or check the data"
 BAD_GRADIENT = f"a gradient is not finite: {ADVICE}"
@@ -40,9 +45,10 @@ class StepGuard:
 
     def __init__(self, task: Task, model: nn.Module, *, is_compiled: bool = False) -> None:
         self._task, self._model = task, model
-        self._buffers = BufferCopy(model)
-        self.attributes = TaskAttributes(task)
         self._has_own_step = type(task).local_step is not Task.local_step
+        # A task's own step may write to any statistics, as for an average of the model.
+        self._buffers = BufferCopy(model, is_constant=None if self._has_own_step else is_held)
+        self.attributes = TaskAttributes(task)
         self._unfrozen = list(self._trained()) if self._has_own_step else []
         self._weights: list[tuple[Tensor, Tensor]] = []
         self._is_probe, self._passes_max = False, 0
@@ -65,9 +71,16 @@ class StepGuard:
         find_fault = _never_compiled() if may_be_compiled else _find_fault
 
         def checked(backward: Any, tensors: Any, *arguments: Any, **options: Any) -> None:
-            fault = find_fault(tensors, self._buffers)
-            if is_private or not fault:
+            if is_capturing():
                 backward(tensors, *arguments, **options)
+                return
+            if parameters := self._checked_after_backward():
+                backward(tensors, *arguments, **options)
+                fault = find_fault(tensors, self._buffers, _gradients(parameters))
+            else:
+                fault = find_fault(tensors, self._buffers, unscaled=self.libraries.losses)
+                if is_private or not fault:
+                    backward(tensors, *arguments, **options)
             if fault:
                 raise TrainError(f"{fault}: {ADVICE}").data_free()
             self.num_passes += (is_loss := _is_loss(tensors))
@@ -115,6 +128,16 @@ class StepGuard:
         self.attributes.restore_spoiled()
         return are_finite(self._trained())
 
+    def _checked_after_backward(self) -> list[Tensor]:
+        """Return the model's parameters if a bad backward pass can harm none, and else nothing."""
+        if self._has_own_step or torch.compiler.is_compiling():
+            return []
+        modules = self._buffers.modules
+        found: list[Tensor] = [p for m in modules for p in m._parameters.values() if p is not None]
+        # A parameter's hook may train it within the backward pass.
+        has_hooks = any(p._backward_hooks or p._post_accumulate_grad_hooks for p in found)
+        return [] if has_hooks else found
+
     def _trained(self) -> Iterator[Tensor]:
         return (each for each in self._model.parameters() if each.requires_grad)
 
@@ -124,6 +147,8 @@ class StepGuard:
         if torch.compiler.is_compiling():  # Each step's hook would make it compile again.
             self.is_compiled = True
         if self.is_compiled:
+            return None
+        if is_capturing():  # A replay of the graph calls no hook.
             return None
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if not callable(closure):
@@ -152,12 +177,24 @@ def _is_loss(value: object) -> TypeGuard[Tensor]:
     return isinstance(value, Tensor) and value.numel() == 1
 
 
-def _find_fault(loss: object, buffers: BufferCopy) -> str:
+def _find_fault(
+    loss: object,
+    buffers: BufferCopy,
+    gradients: Sequence[Tensor] = (),
+    unscaled: Sequence[Tensor] = (),
+) -> str:
+    """Say what is not finite, of a loss and the buffers; empty if all are.
+
+    The norms of ``gradients`` and the values of the ``unscaled`` losses are needed later in the
+    step, and come with the same transfer.
+    """
     if torch.compiler.is_compiling() or not _is_loss(loss):
         return ""
-    if not loss.is_meta and not isfinite(abs(value := loss.item())):
-        return f"the loss is {value}"
-    name = buffers.spoiled()
+    losses = [] if loss.is_meta else [loss, *filter(_is_loss, unscaled)]
+    values, _, norms = read(losses, gradients, buffers.floats())
+    if values and not isfinite(abs(values[0])):
+        return f"the loss is {values[0]}"
+    name = "" if isfinite(sum(norms)) else buffers.spoiled()
     return name and f"buffer {name!r} is not finite"
 
 
@@ -169,21 +206,10 @@ def _never_compiled() -> Any:
 
 def _check_gradients(parameters: Iterable[Tensor]) -> None:
     """Check the norm, which also overflows where Adam's second moment would."""
-    on_cpu: list[Tensor] = []
-    alike: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
-    for parameter in parameters:
-        if (gradient := parameter.grad) is not None:
-            values = gradient._values() if gradient.is_sparse else gradient
-            if values.is_cpu and values.dtype is not torch.float16:
-                on_cpu.append(values)
-            else:
-                alike.setdefault((values.device, values.dtype), []).append(values)
-    totals = list(torch._foreach_norm(on_cpu)) if on_cpu else []
-    for (_, dtype), gradients in alike.items():
-        if dtype is torch.float16:  # Its own range is too small for a sound norm.
-            norms = [torch.linalg.vector_norm(each, dtype=torch.float32) for each in gradients]
-        else:
-            norms = list(torch._foreach_norm(gradients))
-        totals.append(torch.stack(norms).sum())  # Each ``item`` waits for the device.
-    if not isfinite(sum(map(Tensor.item, totals))):
+    if not isfinite(sum(norms_of(_gradients(parameters)))):
         raise TrainError(BAD_GRADIENT).data_free()
+
+
+def _gradients(parameters: Iterable[Tensor]) -> list[Tensor]:
+    found = [gradient for each in parameters if (gradient := each.grad) is not None]
+    return [each._values() if each.is_sparse else each for each in found]

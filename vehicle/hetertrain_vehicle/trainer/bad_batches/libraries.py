@@ -14,6 +14,7 @@ import torch
 from torch.amp import GradScaler
 
 from hetertrain._task.device import map_tensors
+from hetertrain._task.readings import is_capturing
 
 
 class LibraryState:
@@ -26,6 +27,8 @@ class LibraryState:
         self._scales_by_zero = scales_by_zero
         self._scalers: dict[GradScaler, dict[str, Any]] = {}
         self._accelerators: dict[Any, int] = {}
+        self.losses: list[Any] = []
+        """What a scaler was last given to scale, which the step will probably return."""
 
     def __enter__(self) -> Self:
         self._wrapped = [Wrapped(GradScaler, "scale", self._scale)]
@@ -40,8 +43,9 @@ class LibraryState:
             self._wrapped.pop().__exit__()
 
     def _scale(self, own: Any, scaler: GradScaler, outputs: Any) -> Any:
-        if not scaler.is_enabled() or torch.compiler.is_compiling():
+        if not scaler.is_enabled() or torch.compiler.is_compiling() or is_capturing():
             return own(scaler, outputs)
+        self.losses = [outputs]
         if scaler not in self._scalers:
             self._scalers[scaler] = scaler.state_dict()
         scaled = own(scaler, outputs)

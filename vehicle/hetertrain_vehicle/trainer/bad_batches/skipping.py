@@ -15,7 +15,7 @@ on are tried.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import cycle
 from time import monotonic
@@ -23,11 +23,11 @@ from traceback import clear_frames
 from typing import Protocol, Self
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from hetertrain._task import Batch, Task
 from hetertrain._task.buffer_copy import finite_flags
-from hetertrain._task.device import device_of, move
+from hetertrain._task.device import device_of, move, tensors_of
 from hetertrain._task.failures import cause_of, causes, code_of, summarise
 from hetertrain._task.redaction import machine_fault, redacted_cause
 from hetertrain_core.base.errors import TaskError, TrainError
@@ -55,6 +55,8 @@ PROBE_SECONDS_MAX = 30.0
 GROUP_MAX = 3
 """So few batches for one backward pass may each have a role, and are skipped together."""
 PATTERNS_MAX = 256
+CHECKED_ON_CPU_MAX = 1 << 18
+"""The number of values above which a batch is moved before it is looked at."""
 REST_LOST = "the data's iterator died, so what follows is not trained on"
 
 
@@ -74,6 +76,7 @@ class Skipping:
     def __init__(self, task: Task, model: nn.Module, data: Batches) -> None:
         self._task, self._model, self._data, self._device = task, model, data, device_of(model)
         self._has_own_step = type(task).local_step is not Task.local_step
+        self._is_on_gpu = self._device.type != "cpu"
         self._batches: Iterator[Batch] | None = None
         self._guard: StepGuard | None = None
         """The guard of the present attempt; None outside ``step``."""
@@ -289,14 +292,18 @@ class Skipping:
                 if not (self._guard and _is_skippable(batch.error)):
                     raise batch.error
                 self._skip(batch.error, self._data.indices, ends_pass=batch.ends_pass)
-            elif self._admit(pattern := self._pattern_of(batch)):
+                continue
+            # A GPU checks and copies a large batch in a fraction of the time that the CPU takes.
+            if self._is_on_gpu and sum(t.numel() for t in tensors_of(batch)) > CHECKED_ON_CPU_MAX:
+                batch = move(batch, self._device)
+            if self._admit(pattern := self._pattern_of(batch)):
                 return Drawn(batch, pattern, self._data.indices)
 
     def _pattern_of(self, batch: Batch) -> Pattern:
         # The default step needs no copy of the weights, so sound data need not be looked at.
         if not self._guard or self._is_private or not (self._count or self._has_own_step):
             return ()
-        flags = finite_flags(list(_tensors(batch)))
+        flags = finite_flags(list(tensors_of(batch)))
         return tuple(place for place, is_finite in enumerate(flags) if not is_finite)
 
     def _admit(self, pattern: Pattern) -> bool:
@@ -348,11 +355,3 @@ def _is_skippable(error: Exception) -> bool:
     """Tell whether another batch may work: the fault is neither the task's nor the machine's."""
     is_gpu_full = any(isinstance(each, torch.cuda.OutOfMemoryError) for each in causes(error))
     return not (isinstance(error, TaskError) or is_gpu_full or machine_fault(error))
-
-
-def _tensors(batch: object) -> Iterator[Tensor]:
-    if isinstance(batch, Tensor):
-        yield batch
-    elif isinstance(batch, Mapping | list | tuple):
-        for part in batch.values() if isinstance(batch, Mapping) else batch:
-            yield from _tensors(part)

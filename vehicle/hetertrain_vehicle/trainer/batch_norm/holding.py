@@ -12,8 +12,10 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn, optim
+from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
+from hetertrain._task.readings import norms_of, read, scale
 from hetertrain_core.learning.recipe import BatchNorm
 from hetertrain_vehicle.trainer.optimizer.step_hooks import with_gradients
 
@@ -21,6 +23,7 @@ NORM_MIN = 6.0
 """The weights' norm counts as at least this. A tiny model's gradients would always be clipped, and
 the fastest vehicle would decide what it learns."""
 Step = Callable[[], float]
+_FORWARD = _BatchNorm.forward
 
 
 @contextmanager
@@ -67,6 +70,11 @@ def _damped(model: nn.Module, first: Any, step: Step, ratio_max: float) -> Step:
     return shortened
 
 
+def is_held(module: nn.Module) -> bool:
+    """Tell whether a module is one of PyTorch's own BatchNorm layers, with its statistics held."""
+    return isinstance(vars(module).get("train"), _Hold) and type(module).forward is _FORWARD
+
+
 class _Hold:
     """Stands in for a layer's ``train`` method, and postpones what that would do to the layer."""
 
@@ -105,20 +113,22 @@ class _Bound:
 
     @torch.no_grad()
     def _clip(self, optimizer: Optimizer) -> None:
-        groups, gradients, squares = optimizer.param_groups, [], 0.0
+        groups, gradients, by_group = optimizer.param_groups, [], []
         if not self._limit:
             weights: list[Tensor] = [p for p in self._model.parameters() if p.is_floating_point()]
-            self._limit = self._share * max(_norm(weights), NORM_MIN)
+            self._limit = self._share * max(_total(read(others=weights)[2]), NORM_MIN)
         for group in groups:
             own = [g for p in group["params"] if (g := p.grad) is not None and not g.is_sparse]
             rate = float(group["lr"]) * (1 - group["dampening"]) / max(1 - group["momentum"], 0.01)
-            squares += (rate * _norm(own)) ** 2
+            by_group.append((rate, own))
             gradients += own
+        norms_of(gradients)  # One transfer serves all groups.
+        squares = sum((rate * _total(norms_of(own))) ** 2 for rate, own in by_group)
         # Under a GradScaler, a fused optimiser gets gradients that are still scaled.
         step = sqrt(squares) / float(getattr(optimizer, "grad_scale", None) or 1)
         if 0 < self._limit < step < inf:
-            torch._foreach_mul_(gradients, torch.tensor(self._limit / step))
+            scale(gradients, self._limit / step)
 
 
-def _norm(tensors: list[Tensor]) -> float:
-    return sqrt(sum(each.item() ** 2 for each in torch._foreach_norm(tensors))) if tensors else 0.0
+def _total(norms: list[float]) -> float:
+    return sqrt(sum(each**2 for each in norms))

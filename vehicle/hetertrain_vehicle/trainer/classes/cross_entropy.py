@@ -9,7 +9,7 @@ from array import array
 from dataclasses import dataclass
 from functools import partial
 from itertools import repeat
-from math import inf, isfinite
+from math import inf
 from operator import add
 from typing import Any
 
@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hetertrain._task.readings import values_of
 from hetertrain_core.learning.classes.shares import Shares
 from hetertrain_core.protocol.messages import CLASSES_MAX
 
@@ -78,17 +79,14 @@ class CrossEntropy:
         """Whether it matches each example with another of its batch, as a contrastive loss does."""
         rows, classes = self.logits.shape
         is_square = rows == classes > 2 and self._target.ndim == 1
-        return is_square and len(set(self._target.tolist())) == rows
+        return is_square and len(set(values_of(self._target))) == rows
 
     def count(self) -> LabelCounts | None:
-        """Count the call's labels; None: its batch is bad.
+        """Count the call's labels; None: they or the class weights are unusable.
 
         Class weights count, because a node that balances its own classes needs no offset.
         """
-        counts, loss = self._weigh(), self.loss
-        value = loss.detach().max() if loss.ndim else loss
-        is_bad = counts is None or (counts.labels and not isfinite(value.item()))
-        return None if is_bad else counts
+        return self._weigh()
 
     def recount_in_backward(self, counts: LabelCounts) -> None:
         """Correct ``counts`` by the gradient of an unreduced loss, which a task may weigh or mask.
@@ -112,7 +110,7 @@ class CrossEntropy:
         if self._target.ndim == 1:
             found, labels = [0.0] * self.logits.shape[1], 0
             by_row = repeat(1.0) if factors is None else factors.tolist()
-            for label, factor in zip(self._target.cpu().numpy().tolist(), by_row, strict=False):
+            for label, factor in zip(values_of(self._target), by_row, strict=False):
                 if label != self._ignored and factor > 0:
                     found[label] += factor
                     labels += 1
@@ -134,7 +132,7 @@ class CrossEntropy:
         The loss and its graph stay as they are, so checkpointing finds what it has saved.
         """
         offset = torch.frombuffer(array("f", values), dtype=torch.float32)
-        offset = offset if self.logits.is_cpu else offset.to(self.logits.device)
+        offset = offset.to(self.logits.device, non_blocking=True)
         is_nll = self._smoothing is None
         node: Any = self.loss.grad_fn
         while not node.name().startswith("NllLoss" if is_nll else "LogSoftmax"):
@@ -169,15 +167,17 @@ def _offset_gradient(
     plain, is_narrow = own, own.dtype != shifted.dtype
     if is_narrow:
         plain, target = own.to(shifted.dtype), target.to(shifted.dtype)
-    total = target.sum(1, keepdim=True)
     if torch.is_grad_enabled() and not is_nll:  # A second derivative must not pass this hook again.
-        plain = target - (shifted - offset).softmax(1) * total
+        plain = target - (shifted - offset).softmax(1) * target.sum(1, keepdim=True)
     if is_soft:
         # A soft target is tilted like the logits, so that the same logits fit it best. Otherwise
         # smoothing would raise the logit of each absent class by as much as its offset lowers it.
         sums = (tilted := target * offset.exp()).sum(1, keepdim=True)
-        target = tilted * (total / sums.masked_fill(sums == 0, 1))
-    mixed = target.addcmul(shifted.softmax(1), total, value=-1).lerp(plain, PLAIN_SHARE)
+        target = tilted * (target.sum(1, keepdim=True) / sums.masked_fill(sums == 0, 1))
+    offset_gradient = torch._log_softmax_backward_data(
+        target, shifted.log_softmax(1), 1, target.dtype
+    )
+    mixed = offset_gradient.lerp(plain, PLAIN_SHARE)
     return mixed.to(own.dtype) if is_narrow else mixed, *results[1:]
 
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import compress
 from math import log1p
 from typing import Any
@@ -107,6 +108,11 @@ class ClassOffset:
     def restart(self) -> None:
         """Forget the labels so far, as the start of a vehicle does."""
         self._counts, self._searches_left = {}, SEARCH_STEPS
+
+    def checkpoint(self) -> Callable[[], None]:
+        """Return a function that forgets the calls from now on, such as those on a bad batch."""
+        before = {head: _Use(use.counts.copy(), use.offset) for head, use in self._uses.items()}
+        return partial(setattr, self, "_uses", before)
 
     @property
     def heads(self) -> dict[str, int]:

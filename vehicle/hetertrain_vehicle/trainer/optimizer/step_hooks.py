@@ -7,6 +7,8 @@ from typing import Any
 
 import torch
 
+from hetertrain._task.readings import is_capturing
+
 
 def with_gradients(
     action: Callable[[], None], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -16,6 +18,8 @@ def with_gradients(
     ``args`` and ``kwargs`` are those of the step, which must be one that calls its closure once and
     before anything else, as SGD and Adam do.
     """
+    if is_capturing():  # The action would read values.
+        return None
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
     if closure is None:
         action()
