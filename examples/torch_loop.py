@@ -16,9 +16,7 @@ import argparse
 import sys
 from contextlib import suppress
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import nn
 
 import hetertrain
@@ -32,11 +30,6 @@ def network() -> nn.Module:
     """Build the network."""
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(2, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 3))
-
-
-def arrays_of(model: nn.Module) -> dict[str, NDArray[np.generic]]:
-    """Return what a network is made of."""
-    return {name: tensor.detach().numpy() for name, tensor in model.state_dict().items()}
 
 
 def record(seed: int, classes: list[int]) -> tuple[torch.Tensor, torch.Tensor]:
@@ -62,7 +55,7 @@ def train(node: str) -> None:
     model = network()
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE, momentum=0.9)
     generator = torch.Generator().manual_seed(index)
-    with hetertrain.join("fleet", arrays_of(model), buffers=BUFFERS, node=node) as session:
+    with hetertrain.join("fleet", model.state_dict(), buffers=BUFFERS, node=node) as session:
         for checkpoint in session:
             model.load_state_dict(
                 {name: torch.from_numpy(array) for name, array in checkpoint.arrays.items()}
@@ -81,7 +74,7 @@ def train(node: str) -> None:
                 nn.functional.cross_entropy(model(points[batch]), labels[batch]).backward()
                 optimizer.step()
                 steps += 1
-            session.publish(arrays_of(model), examples=EXAMPLES, steps=steps)
+            session.publish(model.state_dict(), examples=EXAMPLES, steps=steps)
 
 
 def main() -> None:
@@ -92,7 +85,7 @@ def main() -> None:
     parser.add_argument("--node", default="car-0", help="this node's name; it ends with a number")
     arguments = parser.parse_args()
     if arguments.save_initial is not None:
-        hetertrain.save_initial(arrays_of(network()), arguments.save_initial, buffers=BUFFERS)
+        hetertrain.save_initial(network().state_dict(), arguments.save_initial, buffers=BUFFERS)
     else:
         with suppress(KeyboardInterrupt):
             train(arguments.node)

@@ -23,7 +23,7 @@ class Network(torch.nn.Module):
         self.hidden, self.head = torch.nn.Linear(3, 32), torch.nn.Linear(32, 3)
 
     def forward(self, signals):
-        return self.head(self.hidden(signals / torch.tensor([70.0, 1.0, 1.0]) - 1).relu())
+        return self.head(self.hidden(signals / signals.new_tensor([70.0, 1.0, 1.0]) - 1).relu())
 
 
 class Style(Task):

@@ -32,7 +32,8 @@ class Forecaster(nn.Module):
         angle = minute[:, None, None] % DAY_MINUTES * (2 * torch.pi / DAY_MINUTES)
         sensors = self.sensors
         if self.training:  # A release has only zeros here, so the network must learn those too.
-            sensors = sensors * (torch.rand(*speeds.shape[:2], 1) >= EMBEDDING_DROPOUT)
+            draws = torch.rand(*speeds.shape[:2], 1, device=speeds.device)
+            sensors = sensors * (draws >= EMBEDDING_DROPOUT)
         extra = (angle.sin(), angle.cos(), sensors)
         extra = [each.expand(*speeds.shape[:2], -1) for each in extra]
         state = self.encode(torch.cat(((speeds - TYPICAL_MPH) / SCALE_MPH, *extra), 2)).relu()
@@ -116,7 +117,7 @@ class Roads(Task):
         if not (readings := int((future > 0).sum())):
             return {"examples": 0}
         with torch.no_grad():
-            untrained = {"sensors": torch.zeros(1, EMBEDDING)}
+            untrained = {"sensors": model.sensors.new_zeros(1, EMBEDDING)}
             released = torch.func.functional_call(model, untrained, tuple(inputs))
             return {
                 "mae": mean_error(model(*inputs), future),
