@@ -61,6 +61,7 @@ def test_a_releases_files_are_measured_on_the_gpu(tmp_path):
 
 
 @needs_real_gpu
+@on_gpu
 def test_files_are_measured_on_the_cpu_after_a_kernel_has_failed(tmp_path):
     found = task_process.measure_task(None, tmp_path, plan_of("EndedInEvaluate", tmp_path))
     assert found.metrics == pytest.approx(found.before_export)

@@ -33,6 +33,11 @@ SHORT = {
 HETERTRAIN = Path(sys.executable).with_name("hetertrain")
 
 
+def write_task(folder):
+    (folder / "mine.py").write_text(Path(gpu_trials.__file__).read_text())
+    return folder / "mine.py"
+
+
 def devices_of(method):
     return {device for name, device in SEEN if name == method}
 
@@ -65,6 +70,18 @@ def test_other_trials_compute_on_the_gpu_while_waiting_vehicles_leave_it(options
     assert result.details["device"] == DEVICE
 
 
+@pytest.mark.slow
+@on_gpu
+def test_a_task_with_a_tensor_on_the_cpu_keeps_the_gpu_and_its_mixed_batches():
+    class Weighted(Classifier):
+        def loss(self, model, batch):
+            return torch.nn.functional.cross_entropy(model(batch[0]), batch[1], torch.ones(3))
+
+    details = try_task(Weighted, **SHORT).details
+    assert (details["device"], details["pooled_not_mixed"]) == (DEVICE, "")
+
+
+@pytest.mark.slow
 @on_gpu
 def test_the_device_can_be_chosen():
     SEEN.clear()
@@ -72,12 +89,13 @@ def test_the_device_can_be_chosen():
     assert devices_of("loss") == {"cpu"}
 
 
+@on_gpu
 def test_an_unknown_device_is_refused():
     with pytest.raises(SettingsError):
         try_task(Classifier, device="abacus", **SHORT)
 
 
-@pytest.mark.variations
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["EndedInLoss", "FullInLoss", "FullInEvaluate", "EndedInEvaluate"])
 @on_gpu
 def test_a_trial_that_fails_on_the_gpu_starts_again_on_the_cpu(name):
@@ -86,6 +104,7 @@ def test_a_trial_that_fails_on_the_gpu_starts_again_on_the_cpu(name):
     assert result.metrics["loss"] < result.curves["loss"][0][1]
 
 
+@pytest.mark.slow
 @on_gpu
 def test_a_trial_does_not_leave_a_gpu_that_was_asked_for():
     with pytest.raises(DeviceError):
@@ -112,11 +131,12 @@ def test_waiting_vehicles_leave_the_gpu_and_learn_the_same():
 
 
 @pytest.mark.slow
-def test_overlapping_parts_give_the_same_result(monkeypatch):
+@on_gpu
+def test_overlapping_parts_give_the_same_result(tmp_path):
     def details(overlaps):
-        monkeypatch.setattr(run, "can_overlap", lambda _: overlaps)
         options = SHORT | {"skip_forecast": False, "device": "cpu"}
-        return try_task(f"{gpu_trials.__file__}:Classifier", **options).details
+        with patch.object(run, "can_overlap", lambda _: overlaps):
+            return try_task(f"{write_task(tmp_path)}:Classifier", **options).details
 
     assert details(overlaps=True) == details(overlaps=False)
 
@@ -134,20 +154,20 @@ def test_a_user_hears_why_a_gpu_stays_idle(build):
 @needs_real_gpu
 @pytest.mark.parametrize(("name", "device"), [("Classifier", "cuda"), ("EndedInLoss", "cpu")])
 def test_the_command_gives_its_result_with_its_forked_processes(name, device, tmp_path):
-    flags = "--vehicles 3 --steps 12 --step-seconds 0.5 --skip-export --skip-forecast --json"
-    words = HETERTRAIN, "try", f"{gpu_trials.__file__}:{name}", *flags.split()
+    flags = "--vehicles 3 --steps 12 --step-seconds 0.5 --skip-export --json"
+    words = HETERTRAIN, "try", f"{write_task(tmp_path)}:{name}", *flags.split()
     done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-3000:]
     results = json.loads(done.stdout)["results"]
     assert (results["device"], results["errors"]) == (device, [])
-    assert results["pooled"] is not None
+    assert None not in (results["pooled"], results["forecast"])
 
 
 @needs_real_gpu
 @pytest.mark.parametrize(("name", "has_gpu"), [("Classifier", True), ("EndedInLoss", False)])
 def test_a_sandboxed_dry_run_uses_the_gpu_or_else_the_cpu(name, has_gpu, tmp_path):
     (code := tmp_path / "code").mkdir()
-    (code / "mine.py").write_text(Path(gpu_trials.__file__).read_text())
+    write_task(code)
     node = Node(id="car", device="auto")
     plan = DryRun(task=f"mine:{name}", code=code, scratch=tmp_path / "s", node=node, exports=False)
     with redirect_stderr(io.StringIO()) as said:

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from functools import cache
 from itertools import chain
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
 import torch
 from torch import UntypedStorage, nn
@@ -34,6 +34,7 @@ _WITHOUT_WEIGHTS = frozenset(
 """The attributes that can be read while a trainer is away."""
 _present: WeakValueDictionary[int, GpuTrainer] = WeakValueDictionary()
 """The trainers on the GPU by their ``id``, with the one that was used last at the end."""
+_mixing: WeakSet[type] = WeakSet()
 
 
 class GpuTrainer(Trainer):
@@ -43,6 +44,14 @@ class GpuTrainer(Trainer):
     """A model that stays where it is, and may have some of the same frozen tensors."""
     _num_bytes = 0
     _copies: list[tuple[UntypedStorage, UntypedStorage]]
+
+    def step(self) -> float:
+        """Make a step. Only a task's first vehicle finds out, and warns, that it mixes devices."""
+        self._mixes_devices |= type(self.task) in _mixing
+        loss = super().step()
+        if self._mixes_devices:
+            _mixing.add(type(self.task))
+        return loss
 
     def _storages(self) -> dict[int, UntypedStorage]:
         optimizers = optimizers_of(self.task, self._optimizer)

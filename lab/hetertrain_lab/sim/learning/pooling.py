@@ -24,6 +24,7 @@ from hetertrain._task import MODEL_SEED, Batch, read_tensors
 from hetertrain._task.device import device_of, forked_rng, move
 from hetertrain._task.failures import describe
 from hetertrain._task.gpu_fallback import is_gpu_fault
+from hetertrain._task.mixed_devices import run_beside
 from hetertrain_core.learning.layout import matches
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
 from hetertrain_lab.sim.learning.gpu_trainer import make_room
@@ -107,9 +108,13 @@ class _Judge:
     def loss(self, batch: Batch, vehicle: Trainer | None = None) -> torch.Tensor:
         make_room(self._trainer, vehicle)
         model = self._trainer.model
-        batch = move(_map(_cloned, batch), device_of(model))  # The task may change its batch.
-        with forked_rng(model, MODEL_SEED):
-            return (vehicle or self._trainer).task.loss(model, batch).detach()
+
+        def attempt() -> torch.Tensor:
+            own = move(_map(_cloned, batch), device_of(model))  # The task may change its batch.
+            with forked_rng(model, MODEL_SEED):
+                return (vehicle or self._trainer).task.loss(model, own).detach()
+
+        return run_beside(model, attempt, moves=False)[0]
 
     def agrees(self, batch: Batch, other: Batch, vehicle: Trainer | None = None) -> bool:
         """Tell whether ``other`` has the loss of ``batch``, also in ``vehicle``'s task object."""
