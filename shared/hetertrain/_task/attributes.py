@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import random
 from collections import Counter, OrderedDict, UserDict, defaultdict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from copy import copy, deepcopy
+from itertools import chain
+from operator import is_
 from typing import Any
 
 import numpy as np
@@ -50,6 +52,25 @@ class AttributeCopy:
                 if type(value := attributes[name]) not in _SCALARS:  # This runs before each step.
                     self._record(value, DEPTH_MAX)
         self._num_hooks = sum(map(len, self._hooks))
+
+    def watch(self, others: Iterable[dict[str, Any]]) -> Callable[[], bool]:
+        """Return a function that tells whether this record is still that of the present.
+
+        Asking takes a small part of the time that a new record does.
+
+        Args:
+            others: further dictionaries whose values must have stayed the same objects.
+        """
+        containers = [*(each for each, _ in self._contents), *others]
+        views = [each.values() if isinstance(each, dict) else each for each in containers]
+        sized = [*containers, *(items for items, _ in self._lengths), *self._hooks]
+        lengths, held = list(map(len, sized)), list(chain.from_iterable(views))
+
+        def is_current() -> bool:
+            now = chain.from_iterable(views)
+            return list(map(len, sized)) == lengths and all(map(is_, now, held, strict=True))
+
+        return is_current
 
     def restore(self) -> None:
         """Give each attribute and container its recorded contents, and delete new attributes.

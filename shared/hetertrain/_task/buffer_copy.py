@@ -32,8 +32,26 @@ class BufferCopy:
         is_constant: Callable[[nn.Module], bool] | None = None,
     ) -> None:
         """The buffers of a module that ``is_constant`` are neither copied nor checked."""
-        self.modules = modules = _modules_of(model)
-        self._attributes = AttributeCopy(modules)
+        self._model, self._room_bytes, self._is_constant = model, room_bytes, is_constant
+        self._search()
+        self._joined = _joined(self._chosen)
+
+    def renew(self) -> None:
+        """Copy the present state instead. The model is searched again only if it has changed."""
+        if not self._is_current():
+            self._search()
+        self._joined = _joined(self._chosen)
+
+    def _search(self) -> None:
+        modules, room_bytes = _modules_of(self._model), self._room_bytes
+        self._attributes, is_constant = AttributeCopy(modules), self._is_constant
+        members = [each for m in modules for each in (m._modules, m._parameters)]
+        # TorchScript keeps a module's members elsewhere, so they cannot be watched.
+        is_plain = all(isinstance(each, dict) for each in members)
+        self._is_current = self._attributes.watch(members) if is_plain else lambda: False
+        self.parameters: list[Tensor] = [
+            each for m in modules for each in m._parameters.values() if each is not None
+        ]
         owners = [m for m in modules if m._buffers and not (is_constant and is_constant(m))]
         buffers = [(m, name, each) for m in owners for name, each in m._buffers.items()]
         chosen: dict[int, Tensor] = {}
@@ -42,13 +60,14 @@ class BufferCopy:
                 if id(each) not in chosen and each.nbytes <= room_bytes:
                     room_bytes -= each.nbytes
                     chosen[id(each)] = each
-        self._joined = list(_joined(list(chosen.values())))
+        self._chosen = list(chosen.values())
         self._buffers = [(m, n, b) for m, n, b in buffers if b is not None and id(b) in chosen]
+        self._floats = [(m._buffers, name, b) for m, name, b in self._buffers if _has_floats(b)]
 
     def floats(self) -> list[Tensor]:
         """Return the present tensors of the copied buffers that could be NaN or infinite."""
-        now = (m._buffers[name] for m, name, _ in self._buffers if name in m._buffers)
-        return list(filter(_has_floats, now))
+        now = [(held[name], before) for held, name, before in self._floats if name in held]
+        return [each for each, before in now if each is before or _has_floats(each)]
 
     def spoiled(self) -> str:
         """Name a copied buffer that was finite and no longer is; empty: there is none."""
@@ -77,24 +96,27 @@ class BufferCopy:
             yield from zip(tensors, map(Tensor.view, parts, shapes, strict=True), strict=True)
 
 
-def _joined(tensors: list[Tensor]) -> Iterator[tuple[list[Tensor], list[torch.Size], Tensor]]:
+def _joined(tensors: list[Tensor]) -> list[tuple[list[Tensor], list[torch.Size], Tensor]]:
     """Copy tensors in one operation for each device and type of number.
 
-    Yields:
-        The tensors of one such group, their shapes, and their values as one vector.
+    Returns:
+        For each such group its tensors, their shapes, and their values as one vector.
     """
-    # Quantised tensors each have their own scale, which a joined one would lose.
-    groups = [[each] for each in tensors if each.is_quantized]
-    groups += [alike for alike, _ in grouped([each for each in tensors if not each.is_quantized])]
-    for alike in groups:
-        shapes = [each.shape for each in alike]
-        # Under autocast, ``cat`` refuses the other 16-bit type.
-        with torch.no_grad(), torch._C._DisableAutocast():
-            if any(shapes):
-                values = torch.cat([t if t.ndim == 1 else t.reshape(-1) for t in alike])
-            else:
-                values = torch.stack(alike)
-        yield alike, shapes, values
+    if not tensors:
+        return []
+    # Under autocast, ``cat`` refuses the other 16-bit type.
+    with torch.no_grad(), torch._C._DisableAutocast():
+        groups = [alike for alike, _ in grouped(tensors)]
+        # Quantised tensors each have their own scale, which a joined one would lose.
+        apart = [[each] for alike in groups if alike[0].is_quantized for each in alike]
+        return [_join(each) for each in (*apart, *(g for g in groups if not g[0].is_quantized))]
+
+
+def _join(alike: list[Tensor]) -> tuple[list[Tensor], list[torch.Size], Tensor]:
+    shapes = [each.shape for each in alike]
+    if not any(shapes):
+        return alike, shapes, torch.stack(alike)
+    return alike, shapes, torch.cat([t if t.ndim == 1 else t.reshape(-1) for t in alike])
 
 
 def _modules_of(model: nn.Module) -> list[nn.Module]:

@@ -6,7 +6,7 @@ the clipping and the trainer thus share one transfer without knowing each other.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -71,12 +71,8 @@ def read(
     # Under autocast, ``stack`` refuses the other 16-bit type.
     with torch.no_grad(), torch._C._DisableAutocast():
         scalars = [each.reshape(()) if each.ndim else each for each in numbers]
-        scalars += _norms([*noted, *others])
-        values: list[Any] = [None] * len(scalars)
-        for alike, indices in grouped(scalars):
-            found = torch.stack(alike).tolist() if len(alike) > 1 else [alike[0].item()]
-            for index, value in zip(indices, found, strict=True):
-                values[index] = value
+        scalars += _in_groups(_norms, [*noted, *others])
+        values: list[Any] = _in_groups(_transfer, scalars)
     first, second = len(numbers), len(numbers) + len(noted)
     for tensor, value in zip(numbers, values, strict=False):
         if not tensor.ndim:
@@ -94,14 +90,24 @@ def grouped(tensors: list[Tensor]) -> list[tuple[list[Tensor], list[int]]]:
     return [(lists[0], indices) for lists, indices in groups.values()]
 
 
-def _norms(tensors: list[Tensor]) -> list[Tensor]:
-    norms = tensors.copy()
-    for alike, indices in grouped(tensors):
-        # The range of float16 is too small for a sound norm.
-        dtype = torch.float32 if alike[0].dtype is torch.float16 else None
-        for index, norm in zip(indices, torch._foreach_norm(alike, 2, dtype), strict=True):
-            norms[index] = norm
-    return norms
+def _in_groups(apply: Callable[[list[Tensor]], Sequence[Any]], tensors: list[Tensor]) -> list[Any]:
+    """Apply a function to each of ``grouped``, and return its results in the tensors' order."""
+    if len(groups := grouped(tensors)) == 1:
+        return list(apply(tensors))
+    results: list[Any] = [None] * len(tensors)
+    for alike, indices in groups:
+        for index, result in zip(indices, apply(alike), strict=True):
+            results[index] = result
+    return results
+
+
+def _norms(alike: list[Tensor]) -> Sequence[Tensor]:
+    # The range of float16 is too small for a sound norm.
+    return torch._foreach_norm(alike, 2, torch.float32 if alike[0].dtype is torch.half else None)
+
+
+def _transfer(alike: list[Tensor]) -> Sequence[float]:
+    return torch.stack(alike).tolist() if len(alike) > 1 else [alike[0].item()]
 
 
 def _note(tensor: Tensor, name: str, value: object) -> None:

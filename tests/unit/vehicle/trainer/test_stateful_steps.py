@@ -352,3 +352,36 @@ def test_a_scripted_layer_and_a_tasks_tensor_that_changes_in_place_are_rolled_ba
             return model(inputs - self.centre.lerp_(inputs.mean(0), 0.1))
 
     assert_same(trained(Centred(data_with([2], FAULTS[0])), 4), trained(Centred(GOOD), 4))
+
+
+def _replace_buffer(model):
+    model[0].running_mean = torch.ones(2)
+
+
+def _add_layer(model):
+    model.append(nn.BatchNorm1d(2))
+
+
+def _change_attribute(model):
+    model.state["hidden"][0] = torch.ones(2)
+
+
+@pytest.mark.parametrize("change", [_replace_buffer, _add_layer, _change_attribute, nn.Module.eval])
+def test_a_renewed_copy_restores_what_has_changed_since_the_first(change):
+    model = nn.Sequential(nn.BatchNorm1d(2))
+    model.state = {"hidden": [torch.zeros(2)]}
+    buffers = BufferCopy(model)
+    change(model)
+    model[0].running_var.add_(1)
+
+    def state():
+        tensors = [*model.buffers(), *model.state["hidden"]]
+        return model.training, [each.tolist() for each in tensors]
+
+    buffers.renew()
+    before = state()
+    for each in (*model.train().buffers(), *model.state["hidden"]):
+        each.add_(7)
+    buffers.restore()
+
+    assert state() == before

@@ -43,13 +43,26 @@ class _ProbePassed(BaseException):
 class StepGuard:
     """Guards one attempt at a step, and can roll it back."""
 
-    def __init__(self, task: Task, model: nn.Module, *, is_compiled: bool = False) -> None:
+    def __init__(
+        self,
+        task: Task,
+        model: nn.Module,
+        *,
+        is_compiled: bool = False,
+        spent: BufferCopy | None = None,
+    ) -> None:
+        """``spent`` is the ``buffers`` of a guard whose attempt is over, which this one reuses."""
         self._task, self._model = task, model
         self._has_own_step = type(task).local_step is not Task.local_step
-        # A task's own step may write to any statistics, as for an average of the model.
-        self._buffers = BufferCopy(model, is_constant=None if self._has_own_step else is_held)
+        if spent is None:
+            # A task's own step may write to any statistics, as for an average of the model.
+            self.buffers = BufferCopy(model, is_constant=None if self._has_own_step else is_held)
+        else:
+            self.buffers = spent
+            spent.renew()
         self.attributes = TaskAttributes(task)
-        self._unfrozen = list(self._trained()) if self._has_own_step else []
+        own = self.buffers.parameters if self._has_own_step else ()
+        self._unfrozen = [each for each in own if each.requires_grad]
         self._weights: list[tuple[Tensor, Tensor]] = []
         self._is_probe, self._passes_max = False, 0
         self.num_passes = 0
@@ -76,9 +89,9 @@ class StepGuard:
                 return
             if parameters := self._checked_after_backward():
                 backward(tensors, *arguments, **options)
-                fault = find_fault(tensors, self._buffers, _gradients(parameters))
+                fault = find_fault(tensors, self.buffers, _gradients(parameters))
             else:
-                fault = find_fault(tensors, self._buffers, unscaled=self.libraries.losses)
+                fault = find_fault(tensors, self.buffers, unscaled=self.libraries.losses)
                 if is_private or not fault:
                     backward(tensors, *arguments, **options)
             if fault:
@@ -118,7 +131,7 @@ class StepGuard:
 
     def undo(self) -> bool:
         """Roll the step back, and return whether the model can train on."""
-        self._buffers.restore()
+        self.buffers.restore()
         self.libraries.restore()
         for parameter in self._unfrozen:  # A GAN's step freezes each network for a while.
             parameter.requires_grad_()
@@ -132,8 +145,7 @@ class StepGuard:
         """Return the model's parameters if a bad backward pass can harm none, and else nothing."""
         if self._has_own_step or torch.compiler.is_compiling():
             return []
-        modules = self._buffers.modules
-        found: list[Tensor] = [p for m in modules for p in m._parameters.values() if p is not None]
+        found = self.buffers.parameters
         # A parameter's hook may train it within the backward pass.
         has_hooks = any(p._backward_hooks or p._post_accumulate_grad_hooks for p in found)
         return [] if has_hooks else found

@@ -26,7 +26,7 @@ import torch
 from torch import nn
 
 from hetertrain._task import Batch, Task
-from hetertrain._task.buffer_copy import finite_flags
+from hetertrain._task.buffer_copy import BufferCopy, finite_flags
 from hetertrain._task.device import device_of, move, tensors_of
 from hetertrain._task.failures import cause_of, causes, code_of, summarise
 from hetertrain._task.redaction import machine_fault, redacted_cause
@@ -80,6 +80,7 @@ class Skipping:
         self._batches: Iterator[Batch] | None = None
         self._guard: StepGuard | None = None
         """The guard of the present attempt; None outside ``step``."""
+        self._spent: BufferCopy | None = None
         self._replay, self._before_success = BatchReplay(), TaskAttributes(task)
         self._given: Iterator[Batch] | None = None
         self._copies: list[Batch] | None = None
@@ -188,7 +189,8 @@ class Skipping:
 
     def _attempt(self, trainer: Stepping, number: int) -> float | None:
         """Return the loss of one attempt, or None after it has failed and was rolled back."""
-        guard = StepGuard(self._task, self._model, is_compiled=self._is_compiled)
+        guard = StepGuard(self._task, self._model, is_compiled=self._is_compiled, spent=self._spent)
+        self._spent = guard.buffers
         self._guard, self._is_fatal, rollback = guard, False, trainer.checkpoint()
         if self._copies:
             self._copies.clear()
