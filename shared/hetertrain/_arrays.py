@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from hetertrain._metrics.conversion import to_numpy
 from hetertrain_core.base.errors import LayoutError, SettingsError, TrainError
 from hetertrain_core.learning.layout import Array, ParameterLayout, Role, check_patterns, matches
 
@@ -27,17 +28,6 @@ _PATTERNS_KEY = "hetertrain-patterns"
 """What release 9092b99 wrote in its place: the patterns of buffers and of local arrays."""
 HEADLINE_KEY = "hetertrain-headline"
 """And what its task declares of the headline metric: name and direction, or null."""
-
-
-def to_numpy(values: Any) -> Any:
-    """Return a PyTorch tensor as an array in main memory, and anything else as it is.
-
-    A tensor on the CPU is not copied. NumPy lacks bfloat16, which therefore becomes float32.
-    """
-    if not hasattr(values, "detach"):
-        return values
-    values = values.detach().cpu()
-    return (values.float() if "bfloat16" in str(values.dtype) else values).numpy()
 
 
 def as_arrays(tensors: Tensors) -> dict[str, Array]:

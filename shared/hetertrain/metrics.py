@@ -30,9 +30,9 @@ from typing import Any, Literal
 
 import numpy as np
 
-from hetertrain._arrays import to_numpy
 from hetertrain._metrics import ambiguities, box_conventions, boxes
 from hetertrain._metrics import masks as pixels
+from hetertrain._metrics.conversion import to_numpy
 from hetertrain_core.base.errors import TrainError
 from hetertrain_core.evaluation import average_precision, pooling
 from hetertrain_core.evaluation.pooling import Floats, Kind, Statistic

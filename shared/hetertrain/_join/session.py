@@ -29,8 +29,9 @@ from typing import Any, Self, SupportsFloat
 
 import numpy as np
 
-from hetertrain._arrays import Tensors, as_arrays, check_arrays, layout_of_arrays, to_numpy
+from hetertrain._arrays import Tensors, as_arrays, check_arrays, layout_of_arrays
 from hetertrain._join.agent_process import END_SECONDS, AgentProcess
+from hetertrain._metrics.conversion import to_numpy
 from hetertrain._task.failures import message_of, summarise
 from hetertrain._task.redaction import redacted_message
 from hetertrain_core.base.errors import AgentError, TrainError
