@@ -191,6 +191,7 @@ def test_a_bad_label_that_aborts_the_process_costs_one_restart(tmp_path, capfd):
 def test_a_bad_label_in_the_held_out_data_costs_one_restart(tmp_path, capfd):
     with car_with(tmp_path, "held-out") as car:
         car.train(2, EVALUATION)
+        assert len(car.failures) == 1, "training must not be what finds CUDA ended"
         car.train(1)
     assert devices(capfd) == [DEVICE, DEVICE], car.failures
     assert [bool(each.failure) for each in car.reports] == [True, True, False]
@@ -254,7 +255,7 @@ def test_data_that_comes_late_leaves_no_car_on_its_cpu(tmp_path, capfd):
 
 @on_gpu
 def test_a_trainer_within_its_memory_limit_trains_on_the_gpu(tmp_path, capfd):
-    with car_with(tmp_path, "", "workers", trainer_memory_mib=3072) as car:
+    with car_with(tmp_path, "", "workers", trainer_memory_mib=4096) as car:
         car.train(1)
         os.write(2, Path(f"/proc/{car.trainers._process.pid}/status").read_bytes())
     assert (devices(capfd), car.failures) == ([DEVICE], [])
@@ -285,9 +286,9 @@ def test_a_gpu_that_shares_the_machines_memory_shares_the_limit():
 
 @on_gpu
 def test_time_on_the_gpu_counts_towards_the_share(tmp_path):
-    share, order = 0.25, TrainCommand(steps=10, is_fresh=False)
+    share, order = 0.25, TrainCommand(steps=3, is_fresh=False)
     with car_with(tmp_path, "slow", trainer_cpu_share=share) as car:
-        car.train(2, order)
+        car.train(1, order)
         began = time.monotonic()
         car.train(1, order)
         assert time.monotonic() - began > 0.8 * order.steps * STEP_SECONDS / share

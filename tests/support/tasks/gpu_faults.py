@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from hetertrain import Task
 
 EXAMPLES, CLASSES, BAD_LABEL = 64, 3, 7
-STEP_SECONDS = 0.02
+STEP_SECONDS = 0.1
 
 
 class Faulty(Task):

@@ -195,3 +195,20 @@ def test_the_sandbox_is_blamed_only_for_a_gpu_that_works_outside(
     found = finding("gpu", tmp_path, trainer_device="cuda")
     assert found.status is CheckStatus.FAILED
     assert ("works outside the sandbox" in found.advice) == has_device
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("device", "status"), [("auto", CheckStatus.WARNING), ("cpu:0", CheckStatus.FAILED)]
+)
+def test_a_task_that_trains_only_without_the_gpu_is_a_warning_if_the_agent_would_move(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, device: str, status: CheckStatus
+) -> None:
+    monkeypatch.setattr("hetertrain_core.base.hardware.has_gpu", lambda *_: True)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    (data := tmp_path / "car-1" / "data").mkdir(parents=True)
+    (data / "speed").write_text("1")
+    (file := tmp_path / "whole.py").write_text(
+        f"{WHOLE}import os; os.environ['CUDA_VISIBLE_DEVICES']"
+    )
+    assert finding("task", tmp_path, task=str(file), trainer_device=device).status is status
