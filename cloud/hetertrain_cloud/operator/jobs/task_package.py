@@ -117,7 +117,7 @@ def prepare(
             code=code,
             scratch=scratch,
             parameters=parameters,
-            node=None if sample is None else Node(id="sample", data_directory=sample),
+            node=sample and Node(id="sample", data_directory=sample, device="auto"),
             warm_start=warm_start,
             repacks=True,
             headline=headline,
