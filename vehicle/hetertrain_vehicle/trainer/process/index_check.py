@@ -13,9 +13,10 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.overrides import TorchFunctionMode
 
 from hetertrain._task.device import uncompiled
+from hetertrain._task.mixed_devices import FaithfulMode
+from hetertrain._task.readings import is_capturing
 
 
 @contextmanager
@@ -28,21 +29,16 @@ def checked_indices() -> Iterator[None]:
         yield
 
 
-class _IndexCheck(TorchFunctionMode):
+class _IndexCheck(FaithfulMode):
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
         named = kwargs or {}
         if not torch.compiler.is_compiling():
             check = _CHECKS.get(getattr(func, "__name__", ""))
-            if check is not None and not _is_capturing():
+            if check is not None and not is_capturing():
                 check(*args, **named)
         return func(*args, **named)
-
-
-def _is_capturing() -> bool:
-    """Tell whether a CUDA graph is being recorded, which forbids waiting for the device."""
-    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]  # torch leaves it untyped
 
 
 def _require(values: Any, low: float, high: float, ignored: int | None = None) -> None:
@@ -104,12 +100,13 @@ def _is_mask(part: object) -> bool:
 
 
 _ALONG = ("gather", "index_select", "index_add", "scatter", "scatter_add", "scatter_reduce")
-_CHECKS: dict[str, Callable[..., None]] = {
-    **dict.fromkeys(("cross_entropy", "nll_loss", "multi_margin_loss"), _classes),
-    **dict.fromkeys(("embedding", "embedding_bag"), _rows),
-    **{name + in_place: _along for name in _ALONG for in_place in ("", "_")},
-    **dict.fromkeys(("__getitem__", "__setitem__"), _subscript),
-    "binary_cross_entropy": _probabilities,
-    "one_hot": _one_hot,
+_NAMES: dict[Callable[..., None], tuple[str, ...]] = {
+    _classes: ("cross_entropy", "nll_loss", "multi_margin_loss"),
+    _probabilities: ("binary_cross_entropy",),
+    _rows: ("embedding", "embedding_bag"),
+    _one_hot: ("one_hot",),
+    _along: (*_ALONG, *(f"{name}_" for name in _ALONG)),
+    _subscript: ("__getitem__", "__setitem__"),
 }
-"""By the name of a function or a tensor's method."""
+"""The functions, and the methods of tensors, that each check is for."""
+_CHECKS = {name: check for check, names in _NAMES.items() for name in names}
