@@ -35,3 +35,10 @@ def test_a_label_out_of_range_raises_before_its_kernel_and_a_sound_one_passes():
     with checked_indices():
         assert functional.cross_entropy(table, void, ignore_index=255).item() > 0
         assert table[:, -sound].sum().item() == 2
+
+
+def test_a_checked_step_keeps_the_weights_of_its_loss():
+    errors, weight = torch.tensor([1.0, 5.0]), torch.tensor([1.0, 0.0])
+
+    with checked_indices():
+        assert functional.l1_loss(errors, torch.zeros(2), weight=weight) == 1

@@ -41,21 +41,23 @@ def is_mixing(error: BaseException, device: torch.device) -> bool:
 
 
 class FaithfulMode(TorchFunctionMode):
-    """A mode under which ``l1_loss`` keeps its weights, which it does not pass on to a mode.
-
-    The functions of ``torch.nn.functional`` with several tensors then run without calling the mode,
-    which sees the operations that they consist of.
-    """
+    """A mode under which ``l1_loss`` keeps its weights, which PyTorch does not pass to a mode."""
 
     def __enter__(self) -> Self:
         functional = vars(torch.nn.functional)
-        self._own = functional["has_torch_function_variadic"]
-        functional["has_torch_function_variadic"] = lambda *_: False
+        self._own = own = functional["handle_torch_function"]
+
+        def with_weights(function: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
+            if function is functional["l1_loss"]:
+                kwargs.setdefault("weight", tensors[2])
+            return own(function, tensors, *args, **kwargs)
+
+        functional["handle_torch_function"] = with_weights
         super().__enter__()  # type: ignore[no-untyped-call]  # torch leaves it untyped
         return self
 
     def __exit__(self, *error: object) -> None:
-        vars(torch.nn.functional)["has_torch_function_variadic"] = self._own
+        vars(torch.nn.functional)["handle_torch_function"] = self._own
         super().__exit__(*error)  # type: ignore[no-untyped-call]  # torch leaves it untyped
 
 

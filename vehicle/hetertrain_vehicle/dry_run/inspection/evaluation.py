@@ -22,10 +22,10 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
-from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree
 
 from hetertrain._task import Node, evaluate
+from hetertrain._task.mixed_devices import FaithfulMode
 from hetertrain_core.base.acceptance import Finding
 from hetertrain_core.base.text import first_of
 from hetertrain_core.evaluation.evaluation import Result, headline_name
@@ -198,7 +198,7 @@ def _is_coarse(value: float) -> bool:
     return isclose(share, value, rel_tol=1e-6) and (share.denominator <= FEW_EXAMPLES or is_rare)
 
 
-class _Reads(TorchFunctionMode):
+class _Reads(FaithfulMode):
     """Notes the parameters that a block computes with, except the model's that no version has.
     It cannot see into compiled code.
     """
