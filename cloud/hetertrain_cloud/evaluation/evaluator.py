@@ -100,11 +100,11 @@ class Average:
             self._vector = checkpoint.vector
         else:
             # Subtracted rather than added, so that a frozen -0.0 keeps its sign.
-            before, self._vector = self._vector, np.empty(self._vector.shape, self._vector.dtype)
-            for run in runs(before.size, RUN_VALUES):  # Each part stays in the cache.
-                part = np.subtract(before[run], checkpoint.vector[run], out=self._vector[run])
+            old, self._vector = self._vector, np.empty(self._vector.shape, self._vector.dtype)
+            for run in runs(old.size, RUN_VALUES):  # Each part stays in the cache.
+                part = np.subtract(old[run], checkpoint.vector[run], out=self._vector[run])
                 part *= np.float32(weight)
-                np.subtract(before[run], part, out=part)
+                np.subtract(old[run], part, out=part)
         return replace(checkpoint, vector=self._vector)
 
     def spill(self, spill: Spill) -> Vector:

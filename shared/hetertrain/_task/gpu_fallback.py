@@ -77,8 +77,8 @@ def without_gpu(device: str, cause: BaseException) -> Iterator[None]:
         release_memory(device)
     with ExitStack() as undo:
         undo.enter_context(patch.dict("os.environ", CUDA_VISIBLE_DEVICES=""))
-        absent = {"is_available": lambda: False, "device_count": lambda: 0, "_initialized": False}
-        undo.enter_context(patch.multiple(torch.cuda, **absent))
+        undo.enter_context(patch.multiple(torch.cuda, _initialized=False, device_count=lambda: 0))
+        undo.enter_context(patch.object(torch.cuda, "is_available", lambda: False))
         yield
 
 

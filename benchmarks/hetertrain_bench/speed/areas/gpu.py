@@ -93,7 +93,7 @@ def _loop_seconds(steps: int) -> tuple[float, str]:
     """Return the time of a plain loop's step with its loader, and the device."""
     torch.set_num_threads(1)
     task, device = make_task(timed_task.ResNet, {}), find_device(AUTO)
-    model = task.model().to(device)
+    model = task.model(None).to(device)
     batches = timed_networks.endless(task.train_batches(Node(id="car", device=device)))
     train = partial(timed_networks.train, model, task.optimizer(model))
     _, *runs = (

@@ -112,12 +112,13 @@ def prepare(
         code, scratch = Path(folder) / "code", Path(folder) / "scratch"
         package = Path(folder) / "package"
         files |= _requirements_file(source, libraries, Path(folder))
+        node = Node(id="sample", data_directory=sample, device="auto")
         plan = DryRun(
             task=f"{module}:{class_name}",
             code=code,
             scratch=scratch,
             parameters=parameters,
-            node=sample and Node(id="sample", data_directory=sample, device="auto"),
+            node=None if sample is None else node,
             warm_start=warm_start,
             repacks=True,
             headline=headline,

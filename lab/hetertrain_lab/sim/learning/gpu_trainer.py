@@ -60,7 +60,7 @@ class GpuTrainer(Trainer):
 
     def _leave(self, shared: set[int]) -> None:
         own = [each for address, each in self._storages().items() if address not in shared]
-        self._copies = [(each, UntypedStorage(each.nbytes()).copy_(each)) for each in own]
+        self._copies = [(each, _host_copy(each)) for each in own]
         for storage in own:
             storage.resize_(0)
         del _present[id(self)]
@@ -102,6 +102,12 @@ def make_room(*needed: object) -> None:
         trainer._leave(shared)
         if excess <= 0:
             return
+
+
+def _host_copy(storage: UntypedStorage) -> UntypedStorage:
+    copy = UntypedStorage(storage.nbytes())  # type: ignore[no-untyped-call]  # torch leaves it untyped
+    copy.copy_(storage)
+    return copy
 
 
 def _weigh(trainer: GpuTrainer) -> None:
