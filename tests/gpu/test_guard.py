@@ -28,7 +28,7 @@ def turn(trainer, steps, *, offsets=False):
 
 
 class Clipping(tasks.Sgd):
-    def local_step(self, model, optimizer, batches, step):
+    def local_step(self, model, optimizer, batches, _step):
         loss = self.loss(model, next(batches))
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0, foreach=True)

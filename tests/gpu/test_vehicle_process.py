@@ -202,10 +202,10 @@ def private_order():
 
 
 @on_gpu
-def test_a_bad_label_in_a_private_job_costs_one_restart(tmp_path, capfd):
+def test_a_bad_label_in_a_private_job_causes_no_restart(tmp_path, capfd):
     with car_with(tmp_path, "label") as car:
         car.train(2, private_order())
-    assert devices(capfd) == [DEVICE, DEVICE], car.failures
+    assert devices(capfd) == [DEVICE], car.failures
     assert [each.steps for each in car.reports] == [20, 20]
 
 

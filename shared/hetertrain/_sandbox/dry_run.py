@@ -118,6 +118,8 @@ class DryRunResult:
     """Whether the failure is the task's, and not perhaps this machine's."""
     lacks_file: bool = False
     """Whether it has failed for a file that lies beside the task, and is not in the package."""
+    device: str = "cpu"
+    """The device on which it has trained."""
 
 
 def show_stage(stage: str) -> None:
@@ -130,15 +132,7 @@ def run_dry(plan: DryRun, on_stage: Callable[[str], object] = show_stage) -> Dry
     library or of time, gives a warning instead of an error. A run that fails on a GPU is repeated
     on the CPU.
     """
-    node, sandbox = plan.node, None
-    data = None if node is None else node.data_directory
-    if plan.code is not None:
-        reads = tuple(filter(None, (data, plan.warm_start)))
-        sandbox = Sandbox(code=plan.code, reads=reads, scratch=plan.scratch)
-    question = _question(plan)
-    outcome = stages.run(
-        sandbox, PROGRAM, question, on_stage, plan.stage_seconds, is_own_code=plan.is_own_code
-    )
+    node, outcome = plan.node, _run(plan, _question(plan), on_stage)
     if node is not None and outcome.has_failed_on_gpu:
         cause = printable(without_remedy(outcome.failure)[:FAILURE_CHARACTERS_MAX])
         sys.stderr.write(f"Dry run: failed on {printable(outcome.device)}: {cause}\n")
@@ -148,7 +142,34 @@ def run_dry(plan: DryRun, on_stage: Callable[[str], object] = show_stage) -> Dry
         return run_dry(replace(plan, node=replace(node, device="cpu")), on_stage)
     if outcome.device_text not in ("", CPU_TEXT):
         sys.stderr.write(f"Dry run: has trained on {printable(outcome.device_text)}\n")
-    return _judge(plan, outcome)
+    return replace(_judge(plan, outcome), device=outcome.device)
+
+
+def check_without_gpu(plan: DryRun) -> list[Finding]:
+    """Return an error if a task that has passed on a GPU cannot train and evaluate without one.
+
+    Only a process that sees no GPU can tell ``.cuda()`` from code that looks for a device.
+    """
+    plan = replace(plan, scratch=plan.scratch / "without-gpu", warm_start=None, exports=False)
+    question = _question(plan) | {"device": "cpu", "hides_gpu": True}
+    if not (outcome := _run(plan, question, lambda _: None)).failure:
+        return []
+    cause = printable(without_remedy(outcome.failure)[:FAILURE_CHARACTERS_MAX])
+    remedy = 'Use node.device, or give the job the option needs = ["gpu == true"]'
+    found = Finding("gpu_required", f"the task fails in a vehicle without a GPU: {cause}", remedy)
+    return [found.proven_if(outcome.is_certain)]
+
+
+def _run(
+    plan: DryRun, question: dict[str, Any], on_stage: Callable[[str], object]
+) -> stages.StagesOutcome:
+    sandbox, data = None, None if plan.node is None else plan.node.data_directory
+    if plan.code is not None:
+        reads = tuple(filter(None, (data, plan.warm_start)))
+        sandbox = Sandbox(code=plan.code, reads=reads, scratch=plan.scratch)
+    return stages.run(
+        sandbox, PROGRAM, question, on_stage, plan.stage_seconds, is_own_code=plan.is_own_code
+    )
 
 
 def run_dry_here(plan: DryRun, work: Callable[[stages.Stages], None]) -> DryRunResult:

@@ -92,7 +92,7 @@ class BufferCopy:
     def _copies(self) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield each copied tensor with its earlier values."""
         for tensors, shapes, values in self._joined:
-            parts = values.split([each.numel() for each in shapes])
+            parts = torch.split(values, [each.numel() for each in shapes])
             yield from zip(tensors, map(Tensor.view, parts, shapes, strict=True), strict=True)
 
 

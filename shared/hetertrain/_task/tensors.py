@@ -231,7 +231,7 @@ def _staging(tensors: Collection[torch.Tensor]) -> list[torch.Tensor]:
         return []
     sizes = [-(-each.nbytes // ALIGNMENT_BYTES) * ALIGNMENT_BYTES for each in tensors]
     is_pinned = any(each.is_cuda for each in tensors)
-    parts = torch.empty(sum(sizes), dtype=torch.uint8, pin_memory=is_pinned).split(sizes)
+    parts = torch.split(torch.empty(sum(sizes), dtype=torch.uint8, pin_memory=is_pinned), sizes)
     return [
         part[: each.nbytes].view(each.dtype).view(each.shape)
         for part, each in zip(parts, tensors, strict=True)

@@ -36,6 +36,7 @@ TASK_REFUSALS = {
     "export_failed": "The cloud could not export the model.",
     "data_ambiguous": "A reader skips a sound file until an argument says how to read it.",
     "file_unlisted": "The task names a file beside it that `PACKAGE_FILES` does not list.",
+    "gpu_required": "The task fails without a GPU, and the job does not need `gpu == true`.",
     "encoder_differs": "In `try`, one code stands for different classes on different vehicles.",
     "file_worse": "In `try`, a file of the trained model is clearly worse than the model.",
     "model_shared": "In `try`, all simulated vehicles train the same model object.",

@@ -12,7 +12,11 @@ import pytest
 from hetertrain_core.base.text import many
 from tests.support.programs import MISSING
 
-ALLOWED = ("only root can act as other users", "only script/test-gpu has a real GPU")
+ALLOWED = (
+    "only root can act as other users",
+    "only script/test-gpu has a real GPU",
+    "only the stand-in can be made to share the machine's memory",
+)
 FILES_SHOWN = 8
 
 

@@ -1,5 +1,7 @@
 """Small classifiers of signals, each written as people do for a laptop or for a GPU."""
 
+# ruff: noqa: ARG002  # The methods have the signatures that users write.
+
 import copy
 
 import numpy as np

@@ -179,8 +179,8 @@ class _DryRunStages:
             self._answer()
 
     def visit(self) -> None:
-        """Call each of the task's methods that may load a hub's file, with as little work as
-        possible. A faulty export is left for the full rehearsal to report.
+        """Call each of the task's methods that may load a hub's file or need a GPU, with as little
+        work as possible. A faulty export is left for the full rehearsal to report.
         """
         if (node := self._node()) is not None:
             self._begin(DryRunStage.TRAIN)
@@ -486,6 +486,9 @@ def run_stages(stages: Stages) -> None:
         if log := stages.asked.get("hub_log"):
             hub_files.record(Path(log))
             os.chdir(stages.asked["scratch"])
+            _DryRunStages(stages, read).visit()
+        elif stages.asked.get("hides_gpu"):
+            os.environ["CUDA_VISIBLE_DEVICES"] = ""
             _DryRunStages(stages, read).visit()
         else:
             _DryRunStages(stages, read).run()

@@ -29,6 +29,7 @@ from hetertrain_core.base.acceptance import JOB_REFUSALS
 from hetertrain_core.base.config import read_text, read_toml
 from hetertrain_core.base.errors import SettingsError, TaskError
 from hetertrain_core.base.text import printable, size, suggestion
+from hetertrain_core.protocol.rules.eligibility import first_unmet, names_in, parse_rules
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.jobs import JobShown
@@ -187,6 +188,8 @@ def _prepare(
     is_private = specification.get("privacy") is not None
     headline = specification.get("headline_metric"), specification.get("headline_direction")
     evaluates = is_private or specification.get("evaluate_on_nodes", True)
+    rules = parse_rules(specification.get("needs", ()))
+    on_gpu = [each for each in rules if names_in([each]) == {"gpu"}]
     return prepare(
         a.task,
         a.publisher,
@@ -194,6 +197,7 @@ def _prepare(
         specification["parameters"],
         warm_start,
         is_private=is_private,
+        needs_gpu=bool(first_unmet(on_gpu, {"gpu": False})),
         exports=not getattr(a, "skip_export", False),
         hub_files=getattr(a, "hub_files", False),
         from_cloud=from_cloud,

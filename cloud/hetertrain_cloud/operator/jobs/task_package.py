@@ -13,7 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain._cli.progress import working
-from hetertrain._sandbox.dry_run import DryRun, DryRunResult, fetch_hub_files, run_dry
+from hetertrain._sandbox.dry_run import (
+    DryRun,
+    DryRunResult,
+    check_without_gpu,
+    fetch_hub_files,
+    run_dry,
+)
 from hetertrain._sandbox.task_process import INITIAL_MODEL
 from hetertrain._task import Node
 from hetertrain._task.conversion import Conversion
@@ -72,6 +78,7 @@ def prepare(
     warm_start: Path | None = None,
     *,
     is_private: bool = False,
+    needs_gpu: bool = False,
     exports: bool = True,
     hub_files: bool = False,
     from_cloud: Collection[str] = (),
@@ -82,7 +89,8 @@ def prepare(
     as a vehicle has it. ``warm_start``: the weights to begin with. ``exports``: rehearse the export
     too. ``hub_files``: add what the task loads from hubs. The initial model of a private job
     records how suitable the model is. ``from_cloud`` names the parameters that the cloud supplied.
-    ``headline`` is as in ``DryRun``. ``accept`` has the codes of errors that stop nothing.
+    ``headline`` is as in ``DryRun``. ``accept`` has the codes of errors that stop nothing. Unless
+    the job ``needs_gpu``, the task must also work without one.
 
     Raises:
         CredentialError: nobody can sign it.
@@ -147,7 +155,11 @@ def prepare(
             raise TaskError("parameters decide the tensors of a task that is not in the package")
         if found.conversion is not None:
             sys.stderr.writelines(f"{line}\n" for line in found.conversion.lines())
-        _settle(found.findings, accept)
+        findings = list(found.findings)
+        if found.device != "cpu" and not needs_gpu:
+            with working("Trying the task without the GPU"):
+                findings += check_without_gpu(plan)
+        _settle(findings, accept)
         if sample is None:
             sys.stderr.write("warning: without --sample, the task was not tried on any data\n")
         yield Prepared(

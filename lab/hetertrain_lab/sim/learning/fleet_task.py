@@ -29,7 +29,7 @@ from hetertrain._task import (
     write_tensors,
 )
 from hetertrain._task.conversion import Conversion
-from hetertrain._task.device import device_of, forked_rng
+from hetertrain._task.device import device_of, find_device, forked_rng
 from hetertrain._task.failures import describe
 from hetertrain._task.gpu_fallback import is_gpu_fault
 from hetertrain._task.pretrained import start_of
@@ -72,7 +72,7 @@ class FleetTask:
         vehicles and the cloud compute on the ``device``.
         """
         self._class, self._parameters = find_task(reference), parameters
-        self.seed, self._names, self.device = seed, names, device
+        self.seed, self._names, self.device = seed, names, find_device(device)
         self.log: StepLog | None = None
         """If set, it records the steps of all vehicles."""
         self._evaluated: tuple[Checkpoint, dict[str, torch.Tensor]] | None = None

@@ -14,7 +14,6 @@ import numpy as np
 import torch
 
 from hetertrain._task import Node, Task
-from hetertrain._task.device import find_device
 from hetertrain_core.aggregation.bound import Start
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.codec.payload import Memory
@@ -175,7 +174,7 @@ class Lesson:
                 model_seed,
                 learning.names,
                 learning.initial_model,
-                device=find_device(learning.device),
+                device=learning.device,
             )
             self.task, self.layout, self.initial = fleet.task, fleet.layout, fleet.initial
             if learning.arrives and learning.data_directory is None:

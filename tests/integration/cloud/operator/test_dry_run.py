@@ -621,3 +621,31 @@ def export(self, model, directory):  # here
     assert schedule.startswith("evaluate steps the learning rate's schedule")
     assert export.startswith("export writes untrained weights")
     assert export.endswith(place)
+
+
+ONLY_ON_GPU = """
+def loss(self, model, batch):
+    assert os.environ.get("CUDA_VISIBLE_DEVICES") != "", "no CUDA GPUs are available"  # here
+    return super().loss(model, batch)
+"""
+
+
+@slow
+@pytest.mark.forks_tasks
+def test_a_task_that_needs_a_gpu_is_refused_unless_its_job_does(plan, create, monkeypatch):
+    def as_on_a_gpu(made):
+        return replace(run_dry(made), device="cuda")
+
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr("hetertrain_cloud.operator.jobs.task_package.run_dry", as_on_a_gpu)
+    made, place = plan(ONLY_ON_GPU)
+    (options := made.code.with_name("job.toml")).write_text('needs = ["gpu == true"]')
+
+    with pytest.raises(FindingsError) as raised:
+        create(cloud := Cloud(), made, sample=made.node.data_directory)
+    assert "gpu_required" in str(raised.value)
+    assert place in str(raised.value)
+    assert cloud.sent == []
+
+    create(cloud, made, sample=made.node.data_directory, file=options)
+    assert cloud.sent

@@ -89,7 +89,6 @@ def serve(
         # Loading is over in a while, whatever it took, and is not rested for.
         busy = BusyClock(gpu) if gpu.is_used and cpu_share else None
         rests = _Rests(CpuLimit(cpu_share, time.monotonic(), _busy_seconds(busy)), pipe.poll, busy)
-        checked = checked_indices if checks_indices and gpu.is_used else nullcontext
         saved_steps = 0
         try:
             while True:
@@ -105,7 +104,9 @@ def serve(
                 if isinstance(command, TrainCommand):
                     gpu.bound_memory()
                     trainer = _prepared(trainer, command)
-                    with checked():
+                    # In a private job, a restart would reveal that the data has a bad label.
+                    is_checked = checks_indices or isinstance(command, PrivateCommand)
+                    with checked_indices() if is_checked and gpu.is_used else nullcontext():
                         report = _carry_out(trainer, command, pipe, rests, share_log=share_log)
                     gpu.wait()  # An evaluation catches all errors, also one that has ended CUDA.
                     pipe.report(report)
