@@ -57,6 +57,23 @@ def test_a_bad_batch_leaves_no_trace(kind, value, repeats):
     assert spoiled.vector()[1].tolist() == sound.vector()[1].tolist()
 
 
+@on_gpu
+def test_an_error_that_only_mentions_a_device_costs_its_batch_like_any_other():
+    class Checking(tasks.Sgd):
+        def loss(self, model, batch):
+            loss = super().loss(model, batch)
+            if batch[0].max() > 100:
+                raise ValueError("the reading of device 3 is out of range")
+            return loss
+
+    good = tasks.windows(16, 0)
+    batches = [good, (1000 * good[0], good[1]), good]
+    trainer = Trainer(Checking(), Node(id="car", device="auto"), batches=batches)
+
+    assert turn(trainer, 2).skipped_batches == 1
+    assert trainer.model.body[1].running_var.max() < 10
+
+
 class Counting(TorchDispatchMode):
     """Counts the operations that compute on the GPU, and those that read from it."""
 

@@ -132,7 +132,35 @@ def test_the_dry_run_finds_on_a_gpu_what_it_finds_on_a_cpu(kind, tmp_path):
     assert [each.code for each in found] == ["tensor_on_cpu"] * (kind in MIXING)
 
 
+@pytest.mark.parametrize("counts", [False, True])
+@on_gpu
+def test_the_dry_run_refuses_no_task_because_two_devices_compute_differently(counts, tmp_path):
+    class Counting(tasks.Network):
+        calls = 0
+
+        def forward(self, x):
+            if counts and self.training:  # It differs from the release's, and does no harm.
+                self.calls += 1
+            return super().forward(x)
+
+    class Sampling(tasks.Plain):
+        headline_metric, headline_direction = "loss", "min"
+
+        def model(self, _node):
+            return Counting()
+
+        @torch.no_grad()
+        def evaluate(self, model, _node):
+            x, y = (each.to(model.head.weight.device) for each in tasks.windows(64, 2))
+            if not x.is_cpu:
+                torch.rand(1)  # The stand-in would draw the CPU's numbers.
+            return {"loss": self.loss(model, (x + torch.randn_like(x), y)), "examples": 64}
+
+    assert findings_of(Sampling, tmp_path, node=Node(id="car", device="auto")) == []
+
+
 @pytest.mark.parametrize("kind", MIXING)
+@on_gpu  # Even a step on the CPU would keep later forks of this process from using CUDA.
 def test_a_dry_run_without_a_gpu_names_the_line_and_refuses_nothing(kind, tmp_path):
     lines, first = inspect.getsourcelines(kind)
     line = first + next(index for index, text in enumerate(lines) if "# stays" in text)
@@ -144,5 +172,6 @@ def test_a_dry_run_without_a_gpu_names_the_line_and_refuses_nothing(kind, tmp_pa
 
 
 @pytest.mark.parametrize("kind", [tasks.PlacesItsTensors, tasks.AveragesItsModel, tasks.Generates])
+@on_gpu
 def test_a_dry_run_without_a_gpu_finds_nothing_in_a_task_that_places_its_tensors(kind, tmp_path):
     assert findings_of(kind, tmp_path) == []

@@ -16,6 +16,7 @@ from hetertrain._sandbox.dry_run import DryRun, run_dry
 from hetertrain._task import gpu_fallback
 from hetertrain_core.base import hardware
 from hetertrain_core.base.errors import DeviceError, SettingsError
+from hetertrain_lab.baselines.pooled import pooled_trainer
 from hetertrain_lab.sim.learning import gpu_trainer
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
 from hetertrain_lab.trial import run
@@ -128,6 +129,24 @@ def test_waiting_vehicles_leave_the_gpu_and_learn_the_same():
     (few, learnt), (many, usual) = train(0), train(1 << 30)
     assert (few, many) == (1, 6)
     torch.testing.assert_close(learnt, usual)
+
+
+@on_gpu
+def test_the_pooled_optimisers_state_stays_when_a_vehicle_that_has_used_it_leaves():
+    def train(budget_bytes):
+        fleet = FleetTask(f"{gpu_trials.__name__}:OwnHeads", {}, 1, {}, device=DEVICE)
+        with patch.object(gpu_trainer, "_budget_bytes", lambda _: budget_bytes):
+            cars = [fleet.trainer(Node(id=f"car-{n}", seed=n)) for n in range(3)]
+            pooled, _ = pooled_trainer(fleet, cars, 1)
+            for _ in range(6):
+                pooled.step()
+                gpu_trainer.make_room(pooled)
+                states = pooled._optimizer.state.values()
+                tensors = [each for state in states for each in state.values()]
+                assert all(each.untyped_storage().nbytes() for each in tensors)
+            return torch.from_numpy(pooled.vector()[0])
+
+    torch.testing.assert_close(train(0), train(1 << 30))
 
 
 @pytest.mark.slow

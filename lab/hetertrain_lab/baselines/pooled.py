@@ -228,12 +228,17 @@ class RelayedTrainer(PooledTrainer):
     def _step_on(self, vehicle: Trainer) -> float:
         make_room(vehicle)
         named = zip(self.model.named_parameters(), vehicle.model.parameters(), strict=True)
-        for (name, ours), theirs in named:
-            if not matches(name.replace(COMPILED, ""), self.task.local):
-                vehicle._optimizer.state[theirs] = self._optimizer.state[ours]
+        lent = {
+            theirs: self._optimizer.state[ours]
+            for (name, ours), theirs in named
+            if not matches(name.replace(COMPILED, ""), self.task.local)
+        }
+        vehicle._optimizer.state.update(lent)
         vehicle.num_steps, vehicle.progress = self.num_steps, self.progress
         vehicle.load(*self.vector())
         loss = vehicle.step()
+        for theirs in lent:  # Else the state would leave the GPU when this vehicle does.
+            vehicle._optimizer.state.pop(theirs, None)
         self.load(*vehicle.vector())
         self.progress = vehicle.progress
         return loss

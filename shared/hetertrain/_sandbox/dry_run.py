@@ -151,7 +151,7 @@ def check_without_gpu(plan: DryRun) -> list[Finding]:
     Only a process that sees no GPU can tell ``.cuda()`` from code that looks for a device.
     """
     plan = replace(plan, scratch=plan.scratch / "without-gpu", warm_start=None, exports=False)
-    question = _question(plan) | {"device": "cpu", "hides_gpu": True}
+    question = _question(plan) | {"device": "cpu", "is_brief": True}
     if not (outcome := _run(plan, question, lambda _: None)).failure:
         return []
     cause = printable(without_remedy(outcome.failure)[:FAILURE_CHARACTERS_MAX])
@@ -243,7 +243,8 @@ def fetch_hub_files(
     on_stage("fetching hub files, outside the sandbox")
     plan.scratch.mkdir(parents=True, exist_ok=True)
     log = plan.scratch.absolute() / "hub-files"
-    question = _question(plan) | {"hub_log": str(log), "device": "cpu"}
+    # Without a device, the trainer takes the CPU, and a task that needs the GPU still finds it.
+    question = _question(plan) | {"hub_log": str(log), "device": None}
     if plan.code is not None:
         bundle = (plan.source or plan.code) / own_bundle()
         question["path"] = [str(plan.code.absolute()), str(bundle.absolute())]

@@ -281,6 +281,8 @@ def serve(work: Callable[[Stages], None]) -> None:
     with os.fdopen(os.dup(1), "w", encoding="utf-8") as replies:
         os.dup2(2, 1)
         stages = Stages(json.load(sys.stdin), replies)
+        if stages.asked.get("device") == "cpu":  # A task may look for a GPU by itself.
+            os.environ["CUDA_VISIBLE_DEVICES"] = ""
         with stages.reported():
             if stages.code is not None and (scratch := stages.asked.get("imitated_scratch")):
                 imitate(stages.code, Path(scratch))

@@ -113,7 +113,11 @@ def writes_in_place(function: object) -> bool:
 
 
 def run_beside[T](
-    model: nn.Module, action: Callable[[], T], *, moves: bool
+    model: nn.Module,
+    action: Callable[[], T],
+    *,
+    moves: bool,
+    rewind: Callable[[], None] = lambda: None,
 ) -> tuple[T, BaseException | None]:
     """Call an action that computes with a model, and once more if it mixes devices.
 
@@ -121,6 +125,7 @@ def run_beside[T](
         model: decides on which device refused operations are repeated.
         action: may be called twice.
         moves: whether the action is known to mix devices, which spares the first attempt.
+        rewind: is called before a second attempt.
 
     Returns:
         The action's result, and the refusal if this call has shown that it mixes devices.
@@ -134,6 +139,7 @@ def run_beside[T](
                 raise
             clear_frames(error.__traceback__)  # They hold the first attempt's activations.
             refusal = error
+        rewind()
     # Compiled code would not reach the mode.
     with uncompiled(), Moving(device_of(model)) as mode:
         return action(), refusal if mode.has_moved else None

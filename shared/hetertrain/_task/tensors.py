@@ -231,7 +231,9 @@ def _staging(tensors: Collection[torch.Tensor]) -> list[torch.Tensor]:
         return []
     sizes = [-(-each.nbytes // ALIGNMENT_BYTES) * ALIGNMENT_BYTES for each in tensors]
     is_pinned = any(each.is_cuda for each in tensors)
-    parts = torch.split(torch.empty(sum(sizes), dtype=torch.uint8, pin_memory=is_pinned), sizes)
+    # A task may have changed the default device.
+    whole = torch.empty(sum(sizes), dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
+    parts = torch.split(whole, sizes)
     return [
         part[: each.nbytes].view(each.dtype).view(each.shape)
         for part, each in zip(parts, tensors, strict=True)

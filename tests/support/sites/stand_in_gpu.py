@@ -48,6 +48,9 @@ class GpuTensor(torch.Tensor):
             raise TypeError("can't convert gpu:0 device type tensor to numpy")
         return self.detach().cpu().numpy()
 
+    def new_tensor(self, data, dtype=None):  # The original bypasses dispatch modes.
+        return torch.tensor(data, dtype=dtype or self.dtype).to(self.device)
+
     def tolist(self):
         return self.detach().cpu().tolist()
 

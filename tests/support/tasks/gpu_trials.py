@@ -90,3 +90,14 @@ class FullInEvaluate(failing("evaluate", "memory")):
 
 class EndedInEvaluate(failing("evaluate", "kernel")):
     pass
+
+
+class OwnHeads(Classifier):
+    """Each vehicle's last layer has its own number of classes."""
+
+    local = ("4.*",)
+
+    def model(self, node):
+        model = super().model()
+        model[4] = nn.Linear(128, 3 + (node.seed if node else 0))
+        return model

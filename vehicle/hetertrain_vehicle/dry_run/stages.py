@@ -243,7 +243,7 @@ class _DryRunStages:
             return None
         data = self._stages.data_directory = self._asked["data"] and Path(self._asked["data"])
         parameters = self._cloud.task.parameters
-        device = self._stages.use_device(self._asked["device"])
+        device = self._stages.use_device(self._asked["device"] or "cpu")
         return Node(
             **self._asked["node"], data_directory=data, parameters=parameters, device=device
         )
@@ -487,8 +487,7 @@ def run_stages(stages: Stages) -> None:
             hub_files.record(Path(log))
             os.chdir(stages.asked["scratch"])
             _DryRunStages(stages, read).visit()
-        elif stages.asked.get("hides_gpu"):
-            os.environ["CUDA_VISIBLE_DEVICES"] = ""
+        elif stages.asked.get("is_brief"):
             _DryRunStages(stages, read).visit()
         else:
             _DryRunStages(stages, read).run()

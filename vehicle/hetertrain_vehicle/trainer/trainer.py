@@ -579,7 +579,13 @@ class Trainer:
             TrainError: the loss is not finite.
         """
         started = time.monotonic()
-        loss, refusal = run_beside(self.model, self._call_step, moves=self._mixes_devices)
+        # An error that only resembles a refusal must recur, so that its batch is skipped.
+        try:
+            loss, refusal = run_beside(
+                self.model, self._call_step, moves=self._mixes_devices, rewind=self.skipping.rewind
+            )
+        finally:
+            self.skipping.forget_latest()
         if refusal is not None:
             self._mixes_devices, kind = True, type(self.task)
             text = "a tensor stays on the CPU, and is now copied in each step"

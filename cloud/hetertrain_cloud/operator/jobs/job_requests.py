@@ -29,7 +29,7 @@ from hetertrain_core.base.acceptance import JOB_REFUSALS
 from hetertrain_core.base.config import read_text, read_toml
 from hetertrain_core.base.errors import SettingsError, TaskError
 from hetertrain_core.base.text import printable, size, suggestion
-from hetertrain_core.protocol.rules.eligibility import first_unmet, names_in, parse_rules
+from hetertrain_core.protocol.rules.eligibility import names_in, parse_rules
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.jobs import JobShown
@@ -188,8 +188,6 @@ def _prepare(
     is_private = specification.get("privacy") is not None
     headline = specification.get("headline_metric"), specification.get("headline_direction")
     evaluates = is_private or specification.get("evaluate_on_nodes", True)
-    rules = parse_rules(specification.get("needs", ()))
-    on_gpu = [each for each in rules if names_in([each]) == {"gpu"}]
     return prepare(
         a.task,
         a.publisher,
@@ -197,13 +195,22 @@ def _prepare(
         specification["parameters"],
         warm_start,
         is_private=is_private,
-        needs_gpu=bool(first_unmet(on_gpu, {"gpu": False})),
+        needs_gpu=_needs_gpu(specification),
         exports=not getattr(a, "skip_export", False),
         hub_files=getattr(a, "hub_files", False),
         from_cloud=from_cloud,
         headline=headline if evaluates else None,
         accept=getattr(a, "accept", ()),
     )
+
+
+def _needs_gpu(specification: Mapping[str, Any]) -> bool:
+    """Tell whether a job's ``needs`` exclude every vehicle without a GPU."""
+    try:
+        rules = parse_rules(specification.get("needs", ()))
+    except AttributeError, TypeError, ValueError:  # The cloud says what is wrong with them.
+        return False
+    return any(names_in([each]) == {"gpu"} and not each.holds({"gpu": False}) for each in rules)
 
 
 def _upload(client: Client, file: Path, what: str) -> str:

@@ -205,7 +205,7 @@ def _are_equal(first: Any, second: Any) -> bool:
     if first is second:
         return True
     try:
-        a, b = (e.detach().double() if isinstance(e, torch.Tensor) else e for e in (first, second))
+        a, b = (e.detach().cpu().double() if torch.is_tensor(e) else e for e in (first, second))
         return np.array_equal(a, b) or np.array_equal(a, b, equal_nan=True)
     except TypeError, ValueError, RuntimeError:  # It has objects, or is sparse.
         return False

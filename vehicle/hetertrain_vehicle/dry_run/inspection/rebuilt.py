@@ -38,7 +38,7 @@ from hetertrain._sandbox.scoring import (
 from hetertrain._sandbox.task_process import example_of, personal_warning
 from hetertrain._task import Task, build_model, write_tensors
 from hetertrain._task.attributes import AttributeCopy
-from hetertrain._task.device import forked_rng, uncompiled
+from hetertrain._task.device import device_of, forked_rng, uncompiled
 from hetertrain._task.failures import cause_of, definition_of
 from hetertrain._task.lightning.fit import without_late_setup
 from hetertrain._task.lightning.task import LightningTask
@@ -110,6 +110,8 @@ class Rebuilt:
         self.trainer, self.task, self.calls, self.evaluates = trainer, task, calls, evaluates
         with forked_rng(trainer.model):
             self.model, self.inputs = rebuild(trainer, task), example_of(task)
+        # Two devices round differently, and draw other random numbers.
+        self.model.to(device_of(trainer.model))
         self._attributes = model_attributes(trainer.model, self.model)
         self._lent = list(self._attributes)
         """The attributes that have the vehicle's values in ``score``."""

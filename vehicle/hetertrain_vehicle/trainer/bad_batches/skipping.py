@@ -14,7 +14,7 @@ on are tried.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import cycle
@@ -80,6 +80,7 @@ class Skipping:
         self._batches: Iterator[Batch] | None = None
         self._guard: StepGuard | None = None
         """The guard of the present attempt; None outside ``step``."""
+        self._latest, self._again = deque[Batch](maxlen=GROUP_MAX), deque[Batch]()
         self._spent: BufferCopy | None = None
         self._replay, self._before_success = BatchReplay(), TaskAttributes(task)
         self._given: Iterator[Batch] | None = None
@@ -105,6 +106,8 @@ class Skipping:
     def __next__(self) -> Batch:
         if self._given is not None:
             return move(next(self._given), self._device)
+        if self._again:
+            return move(self._again.popleft(), self._device)
         try:
             drawn = self._replay.waiting.popleft() if self._replay.waiting else self._draw()
             if self._guard and self._has_own_step and drawn.pattern not in self._harmless:
@@ -114,10 +117,21 @@ class Skipping:
                 self._copies.append(copy_if_possible(drawn.batch))
             is_watched = self._guard or self._keeps
             batch = self._replay.use(drawn, keeps=self._keeps) if is_watched else drawn.batch
+            if self._is_on_gpu:
+                self._latest.append(batch)
             return move(batch, self._device)
         except Exception:
             self._is_fatal = True
             raise
+
+    def rewind(self) -> None:
+        """Give the latest batches of the present call of ``local_step`` once more."""
+        self._again = self._latest.copy()
+
+    def forget_latest(self) -> None:
+        """Free the batches of a call of ``local_step`` that has ended."""
+        self._latest.clear()
+        self._again.clear()
 
     def step(self, trainer: Stepping, *, is_private: bool = False) -> float:
         """Attempt a step until it works, and return its loss. A private one is attempted once, so
