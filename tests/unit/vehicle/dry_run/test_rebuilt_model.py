@@ -171,7 +171,8 @@ def test_a_hook_that_leaves_the_inputs_values_alone_gets_no_warning(warned, case
 
 def test_augmentation_in_training_gets_no_warning(warned):
     def augment(self, batch, _index):
-        return [batch[0] + torch.randn(3) / 9, batch[1]] if self.trainer.training else batch
+        noise = torch.randn(3, device=self.device) / 9
+        return [batch[0] + noise, batch[1]] if self.trainer.training else batch
 
     assert warned(on_after_batch_transfer=augment) == []
 
