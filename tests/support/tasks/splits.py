@@ -78,7 +78,7 @@ KEPT = """
 AUGMENTED = """
     def loss(self, model, batch):
         noise = np.random.default_rng().normal(0, 0.01, batch.shape)
-        return self.error(model, batch + torch.tensor(noise).float())
+        return self.error(model, batch + torch.tensor(noise).to(batch))
 """
 
 

@@ -124,7 +124,7 @@ def test_arguments_reach_pytest_and_unit_tests_install_no_program(
 
     arguments = checkout.called("pytest")
     default, *rest = arguments[arguments.index("-o") + 1 :]
-    folders = "compat browser integration/fleet/ integration/cloud unit property simulation"
+    folders = "compat browser gpu integration/fleet/ integration/cloud unit property simulation"
     assert default == "testpaths=" + " ".join(f"tests/{name}" for name in folders.split())
     assert rest == passed_on
     assert (arguments[:2] == QUICK) == is_quick

@@ -171,7 +171,7 @@ class _DryRunStages:
         if trainer is not None or (exported and self._class.export is not Task.export):
             self._compare(trainer, exported)
             self._answer()
-        if node is not None:
+        if node is not None and trainer is not None and inspection.may_mix_devices(trainer):
             del trainer
             self._free(None)
             imported = self._split.imported_again(self._class)

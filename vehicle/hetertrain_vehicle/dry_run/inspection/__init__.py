@@ -2,14 +2,14 @@
 releases something else than it evaluates.
 
 A finding is an error only if no sound task explains the evidence. An inspection never raises: what
-it cannot examine, it does not judge. A sound task costs two more evaluations, one more start, and
-the steps of a short epoch.
+it cannot examine, it does not judge. A sound task costs two more evaluations, and the steps of a
+short epoch.
 
 It may import what ``dry_run`` may.
 """
 
 from hetertrain_vehicle.dry_run.inspection.attributes import TaskValues
-from hetertrain_vehicle.dry_run.inspection.devices import inspect_devices
+from hetertrain_vehicle.dry_run.inspection.devices import inspect_devices, may_mix_devices
 from hetertrain_vehicle.dry_run.inspection.epoch import finish_epoch
 from hetertrain_vehicle.dry_run.inspection.evaluation import inspect_evaluation
 from hetertrain_vehicle.dry_run.inspection.files import inspect_files
@@ -32,4 +32,5 @@ __all__ = [
     "inspect_state",
     "inspect_steps",
     "list_state",
+    "may_mix_devices",
 ]

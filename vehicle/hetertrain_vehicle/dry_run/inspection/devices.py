@@ -3,6 +3,9 @@
 A step runs while each tensor's origin is followed. The model and the batches are on the vehicle's
 device, and so is whatever is computed from them. A tensor that the task gives a device may be
 anywhere. Any other tensor is on the CPU.
+
+A trainer that was built before has tensors of unknown origin, so its step can only raise a
+suspicion. The task is then imported and started once more, and followed from the beginning.
 """
 
 from __future__ import annotations
@@ -45,6 +48,18 @@ class _Origin(IntEnum):
     DEVICE = 2
 
 
+def may_mix_devices(trainer: Trainer) -> bool:
+    """Make one step with a trainer, and tell whether ``inspect_devices`` could find anything."""
+    tracking = _Tracking()
+    try:
+        with uncompiled(), tracking:
+            trainer.reset_optimizer()  # Its new state then has a known origin.
+            _follow_step(trainer, tracking)
+    except Exception, SystemExit:  # The other inspections may have broken the model.
+        return True
+    return bool(tracking.places)
+
+
 def inspect_devices(
     imported: AbstractContextManager[type[Task]], parameters: Mapping[str, Any], node: Node
 ) -> list[Finding]:
@@ -57,14 +72,7 @@ def inspect_devices(
     """
     tracking = _Tracking()
     with suppress(Exception, SystemExit), uncompiled(), tracking, imported as kind:
-        trainer = Trainer(make_task(kind, parameters), node)
-        if any(isinstance(each, torch.jit.ScriptModule) for each in trainer.model.modules()):
-            return []  # Its operations cannot be followed.
-        _mark([*trainer.model.parameters(), *trainer.model.buffers()], _Origin.DEVICE)
-        tracking.code, tracking.device = code_of(kind.__module__), device_of(trainer.model)
-        tracking.is_reporting = True
-        with trainer.skipping.given(map(_on_device, cycle(islice(trainer.source, BATCHES_MAX)))):
-            trainer.step()
+        _follow_step(Trainer(make_task(kind, parameters), node), tracking)
     if not tracking.places:
         return []
     text = (
@@ -77,6 +85,18 @@ def inspect_devices(
         "buffer of the model. Call .cpu() before .numpy()"
     )
     return [suspicion("tensor_on_cpu", text, remedy)]
+
+
+def _follow_step(trainer: Trainer, tracking: _Tracking) -> None:
+    model = trainer.model
+    if any(isinstance(each, torch.jit.ScriptModule) for each in model.modules()):
+        return  # Its operations cannot be followed.
+    _mark([*model.parameters(), *model.buffers()], _Origin.DEVICE)
+    batches = map(_on_device, cycle(islice(trainer.source, BATCHES_MAX)))
+    tracking.code, tracking.device = code_of(type(trainer.task).__module__), device_of(model)
+    tracking.is_reporting = True
+    with trainer.skipping.given(batches):
+        trainer.step()
 
 
 class _Tracking(FaithfulMode):
