@@ -82,9 +82,9 @@ from hetertrain_lab.trial.fleet import (
     run_fleet,
 )
 from hetertrain_lab.trial.model_file import check_model_file, write_model_file
-from hetertrain_lab.trial.overlap import can_overlap, in_process, in_thread
-from hetertrain_lab.trial.own_process import OPEN_FILES
 from hetertrain_lab.trial.private import PrivateTrial, read_privacy
+from hetertrain_lab.trial.process.overlap import can_overlap, in_process, in_thread
+from hetertrain_lab.trial.process.own_process import OPEN_FILES
 from hetertrain_lab.trial.result import TrialResult
 from hetertrain_lab.trial.settings import SIZES, TrialSettings, check_settings
 from hetertrain_lab.trial.timing import SECONDS, Timing, plan_timing
