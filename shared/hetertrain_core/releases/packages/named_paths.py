@@ -15,6 +15,8 @@ from hetertrain_core.releases.packages.task_imports import parse_module, running
 
 UNKNOWN = "*"
 """Stands for a part of a path that is only known when the code runs."""
+_OWN = "\0"
+"""Begins a path that comes from the module's own. An absolute literal names no packed file."""
 _SAME = ("Path", "PurePath", "str", "fspath", "abspath", "realpath", "normpath", "join")
 
 
@@ -24,13 +26,13 @@ def named_paths(module: Path) -> Iterator[tuple[Path, int]]:
     Raises:
         TaskError: it is not valid Python.
     """
-    known = dict.fromkeys(("__package__", "__name__"), module.parent.as_posix())
-    known["__file__"] = module.as_posix()
+    known = dict.fromkeys(("__package__", "__name__"), _OWN + module.parent.as_posix())
+    known["__file__"] = _OWN + module.as_posix()
     waiting: list[ast.AST] = [parse_module(module)]
     while waiting:
         node = waiting.pop()
-        if isinstance(node, ast.expr) and Path(text := _value(node, known)).is_absolute():
-            yield Path(text), node.lineno
+        if isinstance(node, ast.expr) and (text := _value(node, known)).startswith(_OWN):
+            yield Path(text.removeprefix(_OWN)), node.lineno
             continue
         match node:
             case ast.Assign(targets=[name], value=value) | ast.AnnAssign(target=name, value=value):

@@ -62,6 +62,10 @@ def test_a_file_that_the_task_does_not_read_there_is_no_finding(unpacked, text):
     assert unpacked(text).findings() == []
 
 
+def test_an_absolute_path_names_no_file_of_the_package(unpacked, tmp_path):
+    assert unpacked(f"open({str(tmp_path / 'own/car.dbc')!r})").findings() == []
+
+
 def test_a_signal_task_needs_the_dbc_file_beside_it(unpacked):
     (finding,) = unpacked(f"{LINE}\n{SIGNAL_TASK}").findings()
 
