@@ -1,7 +1,8 @@
 """Reads values from a device in as few transfers as possible, because each one waits for it.
 
 A value that was read is noted on its tensor, and serves until the tensor is written to. The guard,
-the clipping and the trainer thus share one transfer without knowing each other.
+the clipping and the trainer thus share one transfer without knowing each other. Reading from the
+CPU waits for nothing, so nothing is noted there.
 """
 
 from __future__ import annotations
@@ -24,8 +25,9 @@ def is_capturing() -> bool:
 
 def values_of(tensor: Tensor) -> Any:
     """Return a tensor's ``tolist()``, without a transfer if its values are known."""
-    known = _noted(tensor, _VALUES)
-    return tensor.tolist() if known is None else known
+    if (known := _noted(tensor, _VALUES)) is not None:
+        return known
+    return tensor.tolist() if tensor.ndim else tensor.item()
 
 
 def upload(tensor: Tensor, device: torch.device | str) -> Tensor:
@@ -39,17 +41,20 @@ def upload(tensor: Tensor, device: torch.device | str) -> Tensor:
 
 def norms_of(tensors: Sequence[Tensor]) -> list[float]:
     """Return the Euclidean norm of each dense tensor, and read only those that are not known."""
-    known = [_noted(each, _NORM) for each in tensors]
-    if None not in known:
-        return known
+    if tensors and not tensors[0].is_cpu:
+        known = [_noted(each, _NORM) for each in tensors]
+        if None not in known:
+            return known
     return read(noted=tensors)[1]
 
 
 def scale(tensors: Sequence[Tensor], factor: float) -> None:
     """Multiply dense tensors by a positive factor in place, and keep their norms known."""
+    if tensors[0].is_cpu:  # A plain number would first be rounded to the tensors' own precision.
+        torch._foreach_mul_(list(tensors), torch.tensor(factor))
+        return
     norms = norms_of(tensors)
-    # On the CPU, a plain number would first be rounded to the tensors' own precision.
-    torch._foreach_mul_(list(tensors), torch.tensor(factor) if tensors[0].is_cpu else factor)
+    torch._foreach_mul_(list(tensors), factor)
     for tensor, norm in zip(tensors, norms, strict=True):
         _note(tensor, _NORM, norm * factor)
 
@@ -68,6 +73,8 @@ def read(
     Returns:
         The values of ``numbers``, the norms of ``noted``, and the norms of ``others``.
     """
+    if all(t.is_cpu and t.dtype is not torch.half for t in (*numbers, *noted, *others)):
+        return list(map(Tensor.item, numbers)), _norms_on_cpu(noted), _norms_on_cpu(others)
     # Under autocast, ``stack`` refuses the other 16-bit type.
     with torch.no_grad(), torch._C._DisableAutocast():
         scalars = [each.reshape(()) if each.ndim else each for each in numbers]
@@ -104,6 +111,10 @@ def _in_groups(apply: Callable[[list[Tensor]], Sequence[Any]], tensors: list[Ten
 def _norms(alike: list[Tensor]) -> Sequence[Tensor]:
     # The range of float16 is too small for a sound norm.
     return torch._foreach_norm(alike, 2, torch.float32 if alike[0].dtype is torch.half else None)
+
+
+def _norms_on_cpu(tensors: Sequence[Tensor]) -> list[float]:
+    return list(map(Tensor.item, torch._foreach_norm(list(tensors)))) if tensors else []
 
 
 def _transfer(alike: list[Tensor]) -> Sequence[float]:

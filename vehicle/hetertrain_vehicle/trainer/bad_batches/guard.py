@@ -5,7 +5,7 @@ optimiser's step. That holds for a task's own ``local_step`` too, and needs no c
 PyTorch has no hook for ``backward``, so that function is wrapped while the step lasts.
 
 Each check waits for a GPU. The default step does nothing between its backward pass and its
-optimiser's step, so all its values are read together after that pass.
+optimiser's step, so on a GPU all its values are read together after that pass.
 """
 
 from __future__ import annotations
@@ -142,10 +142,10 @@ class StepGuard:
         return are_finite(self._trained())
 
     def _checked_after_backward(self) -> list[Tensor]:
-        """Return the model's parameters if a bad backward pass can harm none, and else nothing."""
-        if self._has_own_step or torch.compiler.is_compiling():
-            return []
+        """Return the model's parameters if that saves a wait, and a bad pass can harm none."""
         found = self.buffers.parameters
+        if self._has_own_step or not found or found[0].is_cpu or torch.compiler.is_compiling():
+            return []
         # A parameter's hook may train it within the backward pass.
         has_hooks = any(p._backward_hooks or p._post_accumulate_grad_hooks for p in found)
         return [] if has_hooks else found

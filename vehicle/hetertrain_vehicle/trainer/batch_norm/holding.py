@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from functools import partial
-from itertools import takewhile
+from itertools import islice, takewhile
 from math import inf, sqrt
 from typing import Any
 
@@ -122,13 +122,13 @@ class _Bound:
             rate = float(group["lr"]) * (1 - group["dampening"]) / max(1 - group["momentum"], 0.01)
             by_group.append((rate, own))
             gradients += own
-        norms_of(gradients)  # One transfer serves all groups.
-        squares = sum((rate * _total(norms_of(own))) ** 2 for rate, own in by_group)
+        norms = iter(norms_of(gradients))  # One transfer serves all groups.
+        squares = sum((rate * _total(islice(norms, len(own)))) ** 2 for rate, own in by_group)
         # Under a GradScaler, a fused optimiser gets gradients that are still scaled.
         step = sqrt(squares) / float(getattr(optimizer, "grad_scale", None) or 1)
         if 0 < self._limit < step < inf:
             scale(gradients, self._limit / step)
 
 
-def _total(norms: list[float]) -> float:
+def _total(norms: Iterable[float]) -> float:
     return sqrt(sum(each**2 for each in norms))
