@@ -228,7 +228,7 @@ class RelayedTrainer(PooledTrainer):
     def _step_on(self, vehicle: Trainer) -> float:
         make_room(vehicle)
         named = zip(self.model.named_parameters(), vehicle.model.parameters(), strict=True)
-        lent = {
+        lent: dict[torch.Tensor, object] = {
             theirs: self._optimizer.state[ours]
             for (name, ours), theirs in named
             if not matches(name.replace(COMPILED, ""), self.task.local)
