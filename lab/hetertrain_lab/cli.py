@@ -226,7 +226,7 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
 def run_try(arguments: argparse.Namespace) -> int:
     """Try a task on a small fleet."""
     from hetertrain_lab.trial.api import try_task
-    from hetertrain_lab.trial.process.own_process import prepared_process
+    from hetertrain_lab.trial.own_process import prepared_process
     from hetertrain_lab.trial.result import TrialResult
     from hetertrain_lab.trial.settings import read_comparison
 

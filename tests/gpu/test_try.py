@@ -19,7 +19,6 @@ from hetertrain_core.base.errors import DeviceError, SettingsError
 from hetertrain_lab.baselines.pooled import pooled_trainer
 from hetertrain_lab.sim.learning import gpu_trainer
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
-from hetertrain_lab.trial import run
 from tests.support.gpu import DEVICE, needs_real_gpu, on_gpu
 from tests.support.tasks import gpu_trials
 from tests.support.tasks.gpu_trials import SEEN, Classifier
@@ -147,17 +146,6 @@ def test_the_pooled_optimisers_state_stays_when_a_vehicle_that_has_used_it_leave
             return torch.from_numpy(pooled.vector()[0])
 
     torch.testing.assert_close(train(0), train(1 << 30))
-
-
-@pytest.mark.slow
-@on_gpu
-def test_overlapping_parts_give_the_same_result(tmp_path):
-    def details(overlaps):
-        options = SHORT | {"skip_forecast": False, "device": "cpu"}
-        with patch.object(run, "can_overlap", lambda _: overlaps):
-            return try_task(f"{write_task(tmp_path)}:Classifier", **options).details
-
-    assert details(overlaps=True) == details(overlaps=False)
 
 
 @pytest.mark.parametrize("build", [None, "13.0"])

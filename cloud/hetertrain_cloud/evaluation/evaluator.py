@@ -186,14 +186,13 @@ class Evaluator(threading.Thread):
             self._evaluate_offers()
 
     def _enter_gpu(self) -> None:
-        from hetertrain._task.device import AUTO, device_of, find_device
+        from hetertrain._task.device import AUTO, find_device, place_model
 
         try:
             self._device = find_device(AUTO)
             if self._device != "cpu":
                 self._task, self._model = self._rebuild()
-                if device_of(self._model).type == "cpu":  # Else the task has chosen one.
-                    self._model.to(self._device)
+                place_model(self._model, self._device)
                 get_logger().info("evaluation_device_chosen", device=self._device)
         except Exception as error:  # the user's code may raise anything
             self._leave_gpu(error)

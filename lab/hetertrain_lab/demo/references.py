@@ -131,7 +131,6 @@ class References:
         """
         doing = "Training the baselines: each vehicle alone, and pooled"
         results: dict[str, BaselineModels] = {}
-        device = self.nodes[0].device
         total, steps = len(self.nodes) + 1, self.pooled_steps + self.alone_steps * len(self.nodes)
         count = min(GROUPS, len(self.nodes)) if self.on_nodes else len(self.nodes)
         with (
@@ -139,12 +138,12 @@ class References:
             take_workers() as pool,
         ):
             waiting = set()
-            with _unless_killed(interrupted, device):
+            with _unless_killed(interrupted):
                 waiting.add(pool.submit(self.pooled))  # The longest first.
                 waiting |= {pool.submit(self.alone, self.nodes[i::count]) for i in range(count)}
             while waiting:
                 done, waiting = wait(waiting, timeout=POLL_SECONDS, return_when=FIRST_COMPLETED)
-                with _unless_killed(interrupted, device):
+                with _unless_killed(interrupted):
                     for job in done:
                         results |= job.result()
                 on_progress(total * pool.steps_made.value / steps if waiting else total)
@@ -254,7 +253,7 @@ class References:
 
 
 @contextmanager
-def _unless_killed(interrupted: threading.Event, device: str) -> Iterator[None]:
+def _unless_killed(interrupted: threading.Event) -> Iterator[None]:
     """Raise a ``TrainError`` if a worker has died, unless the user has interrupted the work."""
     try:
         yield
@@ -262,8 +261,7 @@ def _unless_killed(interrupted: threading.Event, device: str) -> Iterator[None]:
         # A signal to the whole process group may end a worker before we hear it.
         if not interrupted.wait(POLL_SECONDS):
             text = "a process that trains the baselines was killed, perhaps for memory"
-            on_gpu = ", or by a kernel that failed on the GPU" * (device != "cpu")
-            raise TrainError(text + on_gpu) from error
+            raise TrainError(text) from error
 
 
 def _on_other(fleet: FleetTask, alone: Trainer, other: Trainer) -> Result:

@@ -123,7 +123,7 @@ def try_task(
             "trial also shows the result without noise"
         )
     from hetertrain_cloud.operator.jobs.old_model import old_model
-    from hetertrain_lab.trial.process.process_state import importable, restored_state
+    from hetertrain_lab.trial.process_state import importable, restored_state
 
     trips = {"minutes_a_day": minutes_a_day, "trips_a_day": trips_a_day}
     with (

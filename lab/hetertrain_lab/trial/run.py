@@ -12,11 +12,8 @@ import signal
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future
-from concurrent.futures.process import BrokenProcessPool
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -82,9 +79,8 @@ from hetertrain_lab.trial.fleet import (
     run_fleet,
 )
 from hetertrain_lab.trial.model_file import check_model_file, write_model_file
+from hetertrain_lab.trial.own_process import OPEN_FILES
 from hetertrain_lab.trial.private import PrivateTrial, read_privacy
-from hetertrain_lab.trial.process.overlap import can_overlap, in_process, in_thread
-from hetertrain_lab.trial.process.own_process import OPEN_FILES
 from hetertrain_lab.trial.result import TrialResult
 from hetertrain_lab.trial.settings import SIZES, TrialSettings, check_settings
 from hetertrain_lab.trial.timing import SECONDS, Timing, plan_timing
@@ -153,15 +149,7 @@ def _conduct(asked: TrialSettings, tell: Tell | None) -> TrialResult:
             findings += _dry_run(probe, data)
             return _run_private(probe, data, privacy, findings, skipped, tell)
         chosen, rehearsed = _train(settings, data)
-        findings += (*rehearsed, *skipped())
-        overlaps = can_overlap(settings)
-        # Two workers could exhaust a GPU that is large enough for one process.
-        asked = replace(
-            asked, is_parallel=asked.is_parallel and (overlaps or asked.device == "cpu")
-        )
-        ahead = partial(forecast, chosen.sample, chosen.sizing.vehicles, chosen.fleet)
-        with in_process(ahead) if overlaps and asked.forecasts else nullcontext() as begun:
-            return _conclude(asked, chosen, data, findings, tell, partial(_forecast, ahead, begun))
+        return _conclude(asked, chosen, data, [*findings, *rehearsed, *skipped()], tell)
 
 
 def _find_folders(settings: TrialSettings) -> Folders | None:
@@ -184,14 +172,8 @@ def _train(settings: TrialSettings, data: TrialData) -> tuple[Chosen, list[Findi
         chosen = compare_values(settings, data, _plan)
         return chosen, _dry_run(chosen.sample.probe, data)
     probe = probe_task(replace(settings, compare="", compare_values=()), data)
-    if can_overlap(settings):
-        timing, findings = _plan([probe]), _findings_of(probe, data)  # A step is timed undisturbed.
-        with in_thread(partial(_rehearse, probe, data)) as rehearsed:
-            sample = run_fleet(probe, timing)
-        findings = rehearsed.result() + findings
-    else:
-        findings = _dry_run(probe, data)
-        sample = run_fleet(probe, _plan([probe]))
+    findings = _dry_run(probe, data)
+    sample = run_fleet(probe, _plan([probe]))
     if settings.compare:
         return compare_sizes(sample, settings.compare_values), findings
     return single_value(sample, data), findings
@@ -247,23 +229,15 @@ def _run_private(
 @working("Starting dry run")
 def _dry_run(probe: Probe, data: TrialData) -> list[Finding]:
     """Rehearse the task, and return the findings about it and its data."""
-    return _rehearse(probe, data) + _findings_of(probe, data)
-
-
-def _rehearse(probe: Probe, data: TrialData) -> list[Finding]:
     settings, sound = probe.settings, probe.sound
     original = data.originals.get(sound.id)
     if probe.conversion is not None:
         sys.stderr.writelines(f"{line}\n" for line in probe.conversion.lines())
-    return dry_run_findings(
+    findings = dry_run_findings(
         settings.task, settings.parameters, sound, exports=settings.exports, original=original
     )
-
-
-def _findings_of(probe: Probe, data: TrialData) -> list[Finding]:
-    """Return the findings that need no dry run."""
-    findings = [*probe.findings, *(suspicion("sample_limited", text) for text in data.warnings)]
-    if probe.settings.days is not None:
+    findings += (*probe.findings, *(suspicion("sample_limited", text) for text in data.warnings))
+    if settings.days is not None:
         findings += growth_warnings(probe)
     if probe.left_out:
         reasons = by_reason(probe.left_out, data.names)
@@ -289,7 +263,6 @@ def _conclude(
     data: TrialData,
     findings: list[Finding],
     tell: Tell | None,
-    forecasting: Callable[[], Forecast | None],
 ) -> TrialResult:
     """Compare a run with its baselines, add what follows from it, and write its model and report.
 
@@ -324,7 +297,7 @@ def _conclude(
     # A calibration would make up for much of what a model has not learnt yet.
     if (gains := None if run.too_short else calibration_gains(run.probe, run.model)) is not None:
         add(gains.part())
-    if (ahead := forecasting() if asked.forecasts else None) is not None:
+    if (ahead := _forecast(chosen) if asked.forecasts else None) is not None:
         add(ahead.part())
     traffic = traffic or (projected_traffic(ahead.costs) if ahead else NO_TRAFFIC)
     megabytes = "–" if traffic.megabytes is None else traffic.megabytes
@@ -376,7 +349,8 @@ def _compare(
     if tell is not None and report.lead is not None:
         tell(report.lead.part())
     references = references_of(run, SECONDS)
-    found = _baselines(references, is_parallel=asked.is_parallel)
+    # Each worker would need a CUDA context, and the memory of a step.
+    found = _baselines(references, is_parallel=asked.is_parallel and asked.device == "cpu")
     report = references.add_to(report, found)
     assert report.best is not None, "fleet_report has set it"
     pooled, pooled_last = (each.figures(report.metric)[POOLED][0] for each in (report.best, report))
@@ -402,15 +376,10 @@ def _compare(
     return report, verdict, pooled
 
 
-def _forecast(make: Callable[[], Forecast], begun: Future[Forecast] | None) -> Forecast | None:
-    """Return the forecast that a process has ``begun``, or else make it here. An interrupt ends
-    only this, and leaves None.
-    """
+def _forecast(chosen: Chosen) -> Forecast | None:
+    """Forecast the fleet that was asked for. An interrupt ends only this, and leaves None."""
     try:
-        if begun is not None:
-            with suppress(BrokenProcessPool), working("Forecasting"):
-                return begun.result()
-        return make()
+        return forecast(chosen.sample, chosen.sizing.vehicles, chosen.fleet)
     except KeyboardInterrupt:
         sys.stderr.write("The forecast was interrupted, and is left out.\n")
         return None

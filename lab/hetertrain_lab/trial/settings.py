@@ -14,7 +14,7 @@ from pydantic_core import to_jsonable_python
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.protocol.private import STEPS_MAX
 from hetertrain_lab.trial.options import read_options
-from hetertrain_lab.trial.process.process_state import IN_MEMORY
+from hetertrain_lab.trial.process_state import IN_MEMORY
 
 STEP_SECONDS_MIN, STEP_SECONDS_MAX = 1e-5, 500.0
 VALUES_MAX = 12

@@ -22,7 +22,7 @@ from hetertrain._export.verdict import rounding_of, selects
 from hetertrain._sandbox.file_comparison import FileComparer, FileComparison
 from hetertrain._sandbox.scoring import Handler, Score, differing, headline_of, pooled, score
 from hetertrain._task import Node, Task, build_model, read_tensors, read_weights, write_tensors
-from hetertrain._task.device import device_of
+from hetertrain._task.device import place_model
 from hetertrain._task.lightning.task import LightningTask
 from hetertrain._task.lightning.transfer import UndoneTransfers
 from hetertrain_core.base.errors import TaskError
@@ -63,8 +63,7 @@ class HeldOutModel:
         # A ``local`` tensor may have another shape on a node.
         fitting = {n: v for n, v in tensors.items() if n in own and own[n].shape == np.shape(v)}
         write_tensors(model, fitting)
-        if device_of(model).type == "cpu":  # Else the task has chosen one.
-            model.to(device)
+        place_model(model, device)
         return cls(model.eval(), sources)
 
     def score(

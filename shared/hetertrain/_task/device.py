@@ -51,6 +51,12 @@ def device_of(model: nn.Module) -> torch.device:
     return next((tensor.device for tensor in model.parameters()), torch.device("cpu"))
 
 
+def place_model(model: nn.Module, device: str) -> None:
+    """Move a model to a device, unless its task has already put it on a GPU."""
+    if device_of(model).type == "cpu":
+        model.to(device)
+
+
 def move(value: Any, device: torch.device | str) -> Any:
     """Return a batch with its tensors on a device; what holds them may be nested."""
     if device in _CPU:  # A copy to it that does not block may be read before it has arrived.

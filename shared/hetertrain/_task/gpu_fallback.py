@@ -48,15 +48,6 @@ def has_ended(device: str) -> bool:
     return False
 
 
-def release_memory(device: str) -> None:
-    """Give a GPU's memory that this process no longer uses back to other processes."""
-    import torch
-
-    if device.startswith("cuda"):
-        gc.collect()
-        torch.cuda.empty_cache()
-
-
 @contextmanager
 def without_gpu(device: str, cause: BaseException) -> Iterator[None]:
     """Let a block compute on the CPU, after work on a ``device`` has failed with a ``cause``.
@@ -74,7 +65,8 @@ def without_gpu(device: str, cause: BaseException) -> Iterator[None]:
         gc.freeze()
     else:
         cause.__traceback__ = cause.__cause__ = cause.__context__ = None
-        release_memory(device)
+        gc.collect()
+        torch.cuda.empty_cache()  # Other programs may need the room.
     with ExitStack() as undo:
         undo.enter_context(patch.dict("os.environ", CUDA_VISIBLE_DEVICES=""))
         undo.enter_context(patch.multiple(torch.cuda, _initialized=False, device_count=lambda: 0))

@@ -56,4 +56,6 @@ def test_the_notebook_shows_tables_and_plots_of_a_task_that_a_cell_defines(tmp_p
     assert "Training the fleet" in text
     text, num_comparisons = re.subn(r"val_mae: the fleet .*\n", "", text)
     assert num_comparisons == 1
-    assert text.count("\n") < 5, text  # Progress takes one line, and Lightning prints no banner.
+    text, num_devices = re.subn(r"Computing on .*\n", "", text)
+    assert num_devices == 1
+    assert text.count("\n") < 4, text  # Progress takes one line, and Lightning prints no banner.

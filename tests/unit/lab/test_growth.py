@@ -8,7 +8,7 @@ from hetertrain import try_task
 from hetertrain_lab.trial.checks.growth import growth_warnings
 from hetertrain_lab.trial.checks.probe import probe_task
 from hetertrain_lab.trial.data import from_table
-from hetertrain_lab.trial.process.process_state import importable, restored_state
+from hetertrain_lab.trial.process_state import importable, restored_state
 from hetertrain_lab.trial.settings import TrialSettings
 from tests.support.tasks.splits import AUGMENTED, table, write_task
 

@@ -28,7 +28,7 @@ from hetertrain_core.base.errors import FindingsError, TaskError
 from hetertrain_lab.trial import run
 from hetertrain_lab.trial.checks.probe import probe_task
 from hetertrain_lab.trial.data import TrialData
-from hetertrain_lab.trial.process.process_state import importable, restored_state
+from hetertrain_lab.trial.process_state import importable, restored_state
 from hetertrain_lab.trial.settings import TrialSettings
 from tests.support.simulation.trials import no_forecast
 from tests.support.tasks.lightning_modules import task_of

@@ -49,7 +49,7 @@ def measure(order: MeasuringRequest) -> float:
     import torch
 
     from hetertrain._task import Node, build_model, evaluate, load_model, load_task, read_weights
-    from hetertrain._task.device import device_of, find_device
+    from hetertrain._task.device import find_device, place_model
     from hetertrain._task.evaluating import open_batches
     from hetertrain._task.tensors import takes_node
     from hetertrain._task.weights import PARAMETERS_KEY
@@ -68,8 +68,7 @@ def measure(order: MeasuringRequest) -> float:
     if takes_node(task.model):
         build_model(task, node)
     model = load_model(task, order.model, {})
-    if device_of(model).type == "cpu":
-        model.to(node.device)
+    place_model(model, node.device)
     open_batches(task, node)
     metrics, examples = evaluate(task, model, node)
     is_counted = examples is not None

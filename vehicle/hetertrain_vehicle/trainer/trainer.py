@@ -39,7 +39,7 @@ from hetertrain._task import (
     read_tensors,
     write_tensors,
 )
-from hetertrain._task.device import device_of, find_device, forked_rng, seed_rng
+from hetertrain._task.device import find_device, forked_rng, place_model, seed_rng
 from hetertrain._task.evaluating import not_finite, open_batches
 from hetertrain._task.failures import code_of, message_of, summarise
 from hetertrain._task.mixed_devices import run_beside
@@ -148,8 +148,7 @@ class Trainer:
         self.node = replace(self.node, parameters=self.task.parameters, device=device)
         self.model = build_model(self.task, self.node, self.model_seed)
         check_model(self.model)
-        if device_of(self.model).type == "cpu":
-            self.model.to(device)  # Else the task has chosen one.
+        place_model(self.model, device)
         seed_rng(self.node.seed)
         self._built = built = layout_of(self.task, self.model)
         self.layout = built.with_shapes_of(self.job_layout or built, self.task.local)

@@ -29,7 +29,7 @@ from hetertrain._task import (
     write_tensors,
 )
 from hetertrain._task.conversion import Conversion
-from hetertrain._task.device import device_of, find_device, forked_rng
+from hetertrain._task.device import find_device, forked_rng, place_model
 from hetertrain._task.failures import describe
 from hetertrain._task.gpu_fallback import is_gpu_fault
 from hetertrain._task.pretrained import start_of
@@ -157,8 +157,7 @@ class FleetTask:
 
     def in_cloud(self, checkpoint: Checkpoint) -> Result:
         """Evaluate a version on the cloud's held-out data."""
-        if device_of(self._model).type == "cpu":  # Most trials never evaluate in the cloud.
-            self._model.to(self.device)
+        place_model(self._model, self.device)  # Most trials never evaluate in the cloud.
         write_tensors(self._model, self.layout.unflatten(checkpoint.vector, checkpoint.integers))
         return self.result(self._model, None)
 

@@ -37,7 +37,7 @@ from hetertrain_core.releases.packages.packages import (
     unpack_archive,
     write_archive,
 )
-from hetertrain_lab.trial.process.process_state import IN_MEMORY
+from hetertrain_lab.trial.process_state import IN_MEMORY
 from hetertrain_vehicle.dry_run.stages import run_stages
 
 REFUSED = "job create would refuse this task"

@@ -16,7 +16,8 @@ from hetertrain_core.releases.packages.task_imports import parse_module, running
 UNKNOWN = "*"
 """Stands for a part of a path that is only known when the code runs."""
 _OWN = "\0"
-"""Begins a path that comes from the module's own. An absolute literal names no packed file."""
+"""Marks a path that is built from ``__file__``. A path that the source spells out in full lacks the
+mark, because listing its file would not put the file at that path in a vehicle."""
 _SAME = ("Path", "PurePath", "str", "fspath", "abspath", "realpath", "normpath", "join")
 
 

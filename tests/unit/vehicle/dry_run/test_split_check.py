@@ -7,7 +7,7 @@ import pytest
 
 from hetertrain import Node
 from hetertrain._sandbox.dry_run import DryRun, run_dry_here
-from hetertrain_lab.trial.process.process_state import importable
+from hetertrain_lab.trial.process_state import importable
 from hetertrain_vehicle.dry_run.stages import run_stages
 from tests.support.tasks.splits import AUGMENTED, KEPT, table, write_task
 

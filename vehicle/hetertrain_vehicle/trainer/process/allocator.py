@@ -18,12 +18,10 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _VARIABLES = ("MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_", "GLIBC_TUNABLES")
 
 
-def keep_freed_memory(num_values: int, factor: int = 1) -> None:
-    """Tune this process's allocator for a model of this size, unless the environment tunes it.
-    A ``factor`` raises both limits.
-    """
+def keep_freed_memory(num_values: int) -> None:
+    """Tune this process's allocator for a model of this size, unless the environment tunes it."""
     if num_values < LARGE_VALUES or sys.platform != "linux" or any(map(os.getenv, _VARIABLES)):
         return
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None and mallopt(_M_MMAP_THRESHOLD, factor * BLOCK_BYTES_MAX):
-        mallopt(_M_TRIM_THRESHOLD, factor * FREE_BYTES_MAX)
+    if mallopt is not None and mallopt(_M_MMAP_THRESHOLD, BLOCK_BYTES_MAX):
+        mallopt(_M_TRIM_THRESHOLD, FREE_BYTES_MAX)

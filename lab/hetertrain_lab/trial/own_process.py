@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from hetertrain._sandbox.spare import spare_process
-from hetertrain_core.base import hardware
 from hetertrain_core.base.startup import preload
 from hetertrain_core.transport.brokers.mosquitto import raise_open_files_limit
 
@@ -20,8 +19,6 @@ OPEN_FILES = 10_240
 """Each simulated vehicle keeps files open. macOS starts with 256, and may refuse more than this."""
 OBJECTS_PER_COLLECTION = 20_000
 """With Python's default, an export spends much of its time collecting garbage."""
-MEMORY_FACTOR = 4
-"""With this, the allocator reuses the vectors of a model of up to 33 million values."""
 
 
 @contextmanager
@@ -46,10 +43,7 @@ def prepared_process() -> Iterator[None]:
         # Each worker would otherwise import the libraries of tables for itself.
         preload("hetertrain_lab.trial.run", "pandas")
         from hetertrain_lab.demo.baseline_workers import forked_workers
-        from hetertrain_vehicle.trainer.process.allocator import LARGE_VALUES, keep_freed_memory
 
-        if hardware.has_gpu():  # Mapping new pages for each vector would take longer than steps.
-            keep_freed_memory(LARGE_VALUES, MEMORY_FACTOR)
         if forks:
             processes.enter_context(forked_workers())
         yield
