@@ -35,7 +35,13 @@ from hetertrain_cloud.backup.archive import (
     is_member_name,
 )
 from hetertrain_cloud.backup.key_holder import identity_files
-from hetertrain_cloud.backup.places import control_database, name_of, refuse_shared, sqlite_file
+from hetertrain_cloud.backup.places import (
+    control_database,
+    has_file,
+    name_of,
+    refuse_shared,
+    sqlite_file,
+)
 from hetertrain_cloud.backup.resume import check_complete
 from hetertrain_cloud.backup.snapshot import Files, begin_reading, copy_database, files_in, pinned
 from hetertrain_cloud.control.access.pki.authority import CERTIFICATE_FILE, KEY_FILE
@@ -86,7 +92,7 @@ def check_source(settings: CloudSettings, database: Database) -> None:
     check_complete(settings)
     keys = (settings.authority / name for name in (KEY_FILE, CERTIFICATE_FILE))
     for path in (*keys, sqlite_file(database)):
-        if path is not None and not path.is_file():
+        if path is not None and not has_file(path):
             text = f"there is no {path}: give the same settings as to hetertrain cloud"
             raise BackupError("no_installation", text)
     refuse_shared(settings, database)
@@ -163,7 +169,8 @@ class _Backup:
         if (own := self._settings.authority_directory) is not None:
             # The user's folder may hold other programs' keys too.
             found = {name: path for name, path in found.items() if not _is_authority(name)}
-            found |= {f"{AUTHORITY}/{p.name}": p for p in own.glob("authority*") if p.is_file()}
+            ours = (path for path in own.iterdir() if path.name.startswith("authority"))
+            found |= {f"{AUTHORITY}/{path.name}": path for path in ours if has_file(path)}
         return {name: path for name, path in found.items() if path.resolve() != self._file}
 
     def _begin_reading(self, stack: ExitStack) -> sqlite3.Connection | postgres.Server:
@@ -220,7 +227,7 @@ class _Backup:
                     self._add_path(f"{prefix}/{path.name}", copy)
                 else:  # One job must not leave the others without a backup.
                     self._warnings.append(f"{path} is damaged, and was copied as is")
-                    for raw in filter(Path.exists, (path, log_of(path))):
+                    for raw in filter(has_file, (path, log_of(path))):
                         self._add_path(f"{prefix}/{raw.name}", raw)
                 copy.unlink(missing_ok=True)
             self._add(files)

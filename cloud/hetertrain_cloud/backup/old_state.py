@@ -8,6 +8,7 @@ may be of any release, so only the columns that they have are used.
 from __future__ import annotations
 
 import shutil
+import sqlite3
 from collections.abc import Collection, Mapping
 from contextlib import closing
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from cryptography import x509
 from sqlalchemy import Connection, TableClause, column, inspect, select, table
 from sqlalchemy.exc import SQLAlchemyError
 
+from hetertrain_cloud.backup.places import has_file
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.publisher_tables import ListOfPublishers
@@ -41,7 +43,8 @@ from hetertrain_cloud.decisions.lifecycle import ENDED, Phase
 from hetertrain_core.base.acceptance import Finding, refusal_text
 from hetertrain_core.base.errors import BackupError, StoreError
 from hetertrain_core.identity.security import is_issued_by
-from hetertrain_core.storage.database import log_of
+from hetertrain_core.storage.database import log_of, store_errors
+from hetertrain_core.storage.full_disk import is_disk_full
 
 Rows = dict[Any, Json]
 """The rows of a table, by their key."""
@@ -50,6 +53,8 @@ _ACCESS = (User, Token, EnrolmentToken, Node, Certificate, Shard, ListOfPublishe
 """The tables that decide who has access, each after those that it refers to."""
 _NOT_TAKEN = ("share", "rights_heard", "assignments_heard")
 """These columns refer to jobs and audit entries that the backup may lack."""
+_BAD_CONTENT = (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+"""SQLite reports a missing table or column as ``SQLITE_ERROR``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,24 +80,30 @@ def read_old_state(
     """Read the state that continues the backup. Return None if the operator does without it.
 
     Raises:
-        BackupError: it cannot be used, and the operator has not said what was revoked.
+        BackupError: it is absent, damaged or not a continuation of the backup, and the operator has
+            not said what was revoked.
+        StoreError: a disk failed or is full. The state may be intact, so no flag overrides this.
     """
     own = settings.state_directory.absolute()
     place = revoked.old_state or f"{own}.old"
+    if revoked.old_state is None and Path(place, own.name).is_dir():
+        # A second `mv state state.old` has this effect.
+        text = f"{place} holds another state directory, which may be newer"
+        raise BackupError("old_state_unusable", f"{text}: name the newest one with --old-state")
     try:
-        if revoked.old_state is None and Path(place, own.name).is_dir():
-            # A second `mv state state.old` has this effect.
-            raise StoreError(f"{place} holds another state directory, which may be newer")
         with closing(_open(settings, place, scratch)) as database, database.read() as transaction:
             old = transaction.connection()
             _check_continues(old, backup)
             return {model: _rows(old, model) for model in (*_ACCESS, Release, Job)}
     except (OSError, ValueError, StoreError, SQLAlchemyError) as error:
+        if _is_disk_failure(error):
+            with store_errors("read the old state"):
+                raise getattr(error, "orig", error) from None
         if revoked.old_state is None and revoked.is_stated:
             return None
         reason = str(getattr(error, "orig", error)).partition("\n")[0]  # Others may quote rows.
         if revoked.old_state is not None:
-            text = f"{reason}: correct --old-state, or leave it out"
+            text = f"{reason}: correct --old-state. Leave it out only if that state is lost"
             raise BackupError("old_state_unusable", text) from error
         refusal = Finding(
             "old_state_missing",
@@ -104,6 +115,13 @@ def read_old_state(
         raise BackupError(refusal.code, refusal_text([refusal])) from error
 
 
+def _is_disk_failure(error: Exception) -> bool:
+    """Tell whether an error comes from a disk or a permission, and not from the state's content."""
+    if isinstance(cause := getattr(error, "orig", error), sqlite3.Error):
+        return getattr(cause, "sqlite_errorcode", 0) & 0xFF not in _BAD_CONTENT
+    return isinstance(error, OSError) or is_disk_full(error)
+
+
 def _open(settings: CloudSettings, place: str, scratch: Path) -> Database:
     """Open a server's database, or a copy of a file, which SQLite could otherwise change."""
     if "://" in place:
@@ -112,11 +130,11 @@ def _open(settings: CloudSettings, place: str, scratch: Path) -> Database:
             file = None if has_password else settings.database_password_file
             return Database(place, password_file=file, allows_standby=True)
         place = server.url.database or ""
-    source = Path(place, CONTROL_DIRECTORY, "control.db") if Path(place).is_dir() else Path(place)
-    if not source.is_file():
+    source = Path(place) if has_file(Path(place)) else Path(place, CONTROL_DIRECTORY, "control.db")
+    if not has_file(source):
         raise StoreError(f"there is no SQLite database at {source}")
     copy = shutil.copyfile(source, scratch / "old.db")
-    if log_of(source).exists():
+    if has_file(log_of(source)):
         shutil.copyfile(log_of(source), log_of(copy))
     return Database(f"sqlite:///{copy}")
 

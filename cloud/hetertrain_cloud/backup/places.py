@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import stat
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -54,6 +55,18 @@ def refuse_shared(settings: CloudSettings, database: Database | None = None) -> 
             "their own tools. To use an archive, restore it without store_url, and then run "
             "hetertrain migrate",
         )
+
+
+def has_file(path: Path) -> bool:
+    """Tell whether there is a file at ``path``.
+
+    Raises:
+        OSError: a permission is missing, or the disk failed. ``Path.is_file`` would return False.
+    """
+    try:
+        return stat.S_ISREG(path.stat().st_mode)
+    except FileNotFoundError, NotADirectoryError:
+        return False
 
 
 def name_of(database: Database) -> str:

@@ -229,7 +229,7 @@ class _Restore:
         try:
             passphrase = (file or folder / PASSPHRASE_FILE).read_bytes().strip()
             load_or_make_key(folder / KEY_FILE, passphrase)
-        except (OSError, CredentialError) as error:
+        except (FileNotFoundError, CredentialError) as error:
             raise BackupError(
                 "passphrase",
                 f"the authority's key in {self._archive.name} cannot be opened: set "

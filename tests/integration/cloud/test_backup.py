@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import io
 import itertools
@@ -36,7 +37,7 @@ from hetertrain_cloud.control.access.pki.publisher_list import announced
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.publisher_tables import ListOfPublishers
-from hetertrain_cloud.control.db.tables import Job, Release, User, number_after
+from hetertrain_cloud.control.db.tables import Job, Node, Release, User, number_after
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.operations.forgetting import forget
 from hetertrain_cloud.control.releases import releases
@@ -417,8 +418,9 @@ def test_only_a_readable_continuation_of_the_backup_counts_as_the_old_state(site
             put_back(target, content, old=old)
     shutil.copytree(source.state_directory, beside)
     (nested := beside / target.state_directory.name).mkdir()
-    with pytest.raises(BackupError, match="another state directory"):
-        put_back(target, content, accepts_missing=False)
+    for accepts_missing in (False, True):
+        with pytest.raises(BackupError, match=r"^old_state_unusable.*another state directory"):
+            put_back(target, content, accepts_missing=accepts_missing)
     nested.rmdir()
 
     assert rows(put_back(target, content, accepts_missing=False)) == rows(source)
@@ -428,6 +430,57 @@ def test_only_a_readable_continuation_of_the_backup_counts_as_the_old_state(site
         bench.enrol(bench.client(), "car-3")
     with pytest.raises(BackupError, match=r"^authority_replaced"):
         put_back(site(), content, old=source)
+
+
+def fail_at(monkeypatch, owner, function, name, number):
+    """Let a function of the file system fail for the files whose paths end with ``name``."""
+    original = getattr(owner, function)
+
+    def failing(path, *arguments, **options):
+        if str(path).endswith(name):
+            raise OSError(number, os.strerror(number), str(path))
+        return original(path, *arguments, **options)
+
+    monkeypatch.setattr(owner, function, failing)
+
+
+@pytest.mark.slow
+def test_a_failing_disk_is_never_taken_for_a_lost_old_state(site, source, monkeypatch):
+    content, target = backup_of(source), site()
+    beside, copy = Path(f"{target.state_directory}.old"), shutil.copyfile
+    with opened(source) as bench:
+        with bench.plane.change("test") as change:
+            enrolment.expel(change, "car-1", "revoked")
+        shutil.copytree(source.state_directory, beside)  # The revocation is only in the log.
+
+    def blocking_the_index(path, to):  # SQLite then fails as on a disk without a free inode.
+        Path(f"{to}-shm").symlink_to("nowhere/index")
+        return copy(path, to)
+
+    for fail in (
+        lambda patch: fail_at(patch, shutil, "copyfile", "control.db", errno.ENOSPC),
+        lambda patch: fail_at(patch, shutil, "copyfile", "control.db-wal", errno.EDQUOT),
+        lambda patch: fail_at(patch, shutil, "copyfile", "control.db", errno.EIO),
+        lambda patch: fail_at(patch, os, "stat", ".old/control/control.db", errno.EACCES),
+        lambda patch: fail_at(patch, os, "stat", ".old/control/control.db-wal", errno.EIO),
+        lambda patch: patch.setattr(shutil, "copyfile", blocking_the_index),
+    ):
+        for revoked in (
+            Revocations(),
+            Revocations(accepts_missing=True, nodes=("car-1",)),
+            Revocations(old_state=str(beside)),
+        ):
+            with monkeypatch.context() as patch:
+                fail(patch)
+                with pytest.raises(StoreError) as raised:
+                    restore(target, reader(content), NOW, revoked)
+            assert raised.value.code == "store_failed"
+            assert "--" not in str(raised.value), "it advises no flag"
+
+    put_back(target, content, accepts_missing=False)
+
+    with closing(target.open_database()) as database:
+        assert database.find(Node, "car-1").state == "revoked"
 
 
 def test_every_cut_and_every_flipped_member_is_noticed(source):
@@ -599,6 +652,15 @@ def test_a_full_disk_is_a_typed_error_and_leaves_nothing(source):
     with Path("/dev/full").open("wb", 0) as full, pytest.raises(StoreError, match="No space"):
         create.back_up(source, full, NOW, quiet)
     assert files(source) == before
+
+
+def test_a_folder_of_keys_that_cannot_be_listed_fails_the_backup(source, tmp_path, monkeypatch):
+    Authority(keys := tmp_path / "keys", NOW)
+    for function in ("scandir", "listdir"):
+        fail_at(monkeypatch, os, function, "keys", errno.EACCES)
+
+    with pytest.raises(StoreError, match="Permission denied"):
+        backup_of(source.model_copy(update={"authority_directory": keys}))
 
 
 def test_jobs_may_be_on_another_file_system(site, source):
