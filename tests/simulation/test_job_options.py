@@ -75,6 +75,14 @@ def fleet_of(directory, job, **more):
     return kind(scenario, 1, directory)
 
 
+def test_only_the_options_that_state_a_pace_make_vehicles_train_all_the_time():
+    jobs = {
+        name: JobOptions(**needed | {name: value}) for name, (value, needed, _) in SIMULATED.items()
+    }
+    fixed = {name for name, job in jobs.items() if job.privacy is None and not job.turn_steps()}
+    assert fixed == {"pacing", "policy", "pace_seconds"}
+
+
 def test_every_job_option_is_either_simulated_or_refused():
     assert sorted([*SIMULATED, *REFUSED_OPTIONS]) == sorted(JobOptions.model_fields)
 

@@ -147,8 +147,8 @@ class Costs:
         if not work.options.turn_steps():
             return (
                 f"With these options, a vehicle trains whenever it is on, at {rate} MB an hour. "
-                "Vehicles are idle between turns if you leave the job options pacing, policy, "
-                "pace_seconds and max_versions unset."
+                "Vehicles are idle between turns if you leave the job options pacing, policy "
+                "and pace_seconds unset."
             )
         cohort = f" At most {RULES.cohort_nodes} train at a time." * (crowd > RULES.cohort_nodes)
         return (

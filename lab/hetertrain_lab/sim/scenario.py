@@ -351,7 +351,7 @@ class Scenario(_Part):
             count = self.privacy.vehicles or sum(group.count for group in self.vehicles)
             sized = self.privacy.model_copy(update={"vehicles": count})
             options["privacy"] = sized.for_new_job().model_dump()
-        # As with a job's max_versions: a fleet that rests might never get there.
+        # A fleet that rests might never make the scenario's steps.
         elif self.pacing == "auto" and self.steps is not None:
             options["pacing"] = "fixed"
         try:

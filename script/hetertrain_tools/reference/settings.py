@@ -123,9 +123,9 @@ def _policy_defaults() -> Iterator[str]:
         ((code(name), *(each[name] for each in columns.values())) for name in columns["sap"]),
     )
     yield (
-        "**Setting `pace_seconds` or `max_versions` changes the default `pacing` to `fixed`,** so "
-        "vehicles train all the time. With `pace_seconds`, the other times keep their least "
-        "values. Setting `server_rate` changes the default `strategy` to `fedavg`."
+        "**Setting `pace_seconds` changes the default `pacing` to `fixed`,** so vehicles train "
+        "all the time, and the other times keep their least values. "
+        "Setting `server_rate` changes the default `strategy` to `fedavg`."
     )
 
 

@@ -149,11 +149,13 @@ def test_job_create_says_why_it_has_no_estimate(specification, vehicles, size, r
     assert reason in line
 
 
-def test_a_job_that_ends_at_a_version_gets_no_month():
-    month, hour = traffic_lines(
-        parse(JobShown, {"specification": {"max_versions": 20}, "vehicles_eligible": 2}), 10
+def test_a_job_that_ends_at_a_version_gets_the_same_estimate():
+    endless, limited = (
+        traffic_lines(parse(JobShown, {"specification": each, "vehicles_eligible": 2}), 10)
+        for each in ({}, {"max_versions": 20})
     )
-    assert ("ends at version 20" in month, "MB an hour" in hour) == (True, True)
+    assert limited[0].startswith(endless[0])
+    assert ("version 20" in limited[0], limited[1]) == (True, endless[1])
 
 
 def test_projected_figures_have_two_digits():

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from hetertrain_cloud.client.parsing import as_sent
 from hetertrain_core.base.errors import SettingsError
-from hetertrain_core.base.text import size as size_text
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.jobs import JobShown
@@ -54,13 +53,11 @@ def traffic_lines(job: JobShown, size: int | None, package_bytes: int = 0) -> li
         costs = estimate(work).with_package(package_bytes)
     except SettingsError as error:
         return [f"traffic: {error}"]
-    month = f"{costs.traffic_text} {costs.package_text}"
+    month = f"{costs.traffic_text} {costs.package_text} {costs.budget_text}"
     if options.max_versions is not None:
-        month = f"The job ends at version {options.max_versions:,}, so no month is estimated."
-        if package_bytes:
-            month += f" Its package costs each vehicle {size_text(package_bytes)}."
+        month += f" The job ends at version {options.max_versions:,}, which may come sooner."
     return [
-        f"traffic: {month} {costs.budget_text}",
+        f"traffic: {month}",
         f"traffic: {costs.continuous_text} These estimates assume one step per second; hetertrain "
         "try forecasts your task, for any fleet.",
     ]

@@ -156,7 +156,7 @@ class JobOptions(BaseModel):
         Section.MERGING,
         jobs="plain",
         description="adaptive: vehicles take turns, and are idle in between; fixed: they train all "
-        "the time; auto: adaptive with sap, unless pace_seconds or max_versions is set",
+        "the time; auto: adaptive with sap, unless pace_seconds is set",
     )
     megabytes_per_month: float | None = option(
         None,
@@ -460,7 +460,7 @@ class JobOptions(BaseModel):
 
     def turn_steps(self, recipe: Recipe = RECIPE) -> int:
         """Return the local steps of a vehicle's short turn; 0: vehicles train all the time."""
-        is_open = self.policy == "sap" and self.pace_seconds is None and self.max_versions is None
+        is_open = self.policy == "sap" and self.pace_seconds is None
         if self.pacing == "adaptive" or (self.pacing == "auto" and is_open):
             return self.sync_policy().pace_steps or recipe.schedule.turn_steps
         return 0

@@ -80,7 +80,7 @@ def test_a_depot_with_a_small_budget_takes_turns():
     "options",
     [
         *({"megabytes_per_month": value} for value in (0, -1, nan, inf)),
-        *({"pacing": "fixed"}, {"max_versions": 5}, {"privacy": {"reports": 2, "batch_min": 2}}),
+        *({"pacing": "fixed"}, {"pace_seconds": 5}, {"privacy": {"reports": 2, "batch_min": 2}}),
     ],
 )
 def test_a_budget_without_effect_is_refused(options):
