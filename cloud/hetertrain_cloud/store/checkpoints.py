@@ -252,21 +252,15 @@ def metadata_of(path: Path) -> dict[str, str]:
     return metadata
 
 
-def add_metadata(source: Path, target: Path, key: str, text: str) -> bool:
-    """Copy a safetensors file with one more entry in its metadata; tell whether it lacked that."""
-    try:
-        if key in metadata_of(source):
-            return False
-    except SafetensorError:
-        return False  # Its reader says what is wrong with it.
+def copy_with_metadata(source: Path, target: Path, entries: dict[str, str]) -> None:
+    """Copy a safetensors file, and add or replace some entries of its metadata."""
     with source.open("rb") as file, target.open("wb") as written:
         head = json.loads(file.read(int.from_bytes(file.read(8), "little")))
-        head["__metadata__"] = (head.get("__metadata__") or {}) | {key: text}
+        head["__metadata__"] = (head.get("__metadata__") or {}) | entries
         content = json.dumps(head).encode()
         content += b" " * (-len(content) % 8)  # So that the tensors are aligned.
         written.write(len(content).to_bytes(8, "little") + content)
         shutil.copyfileobj(file, written)
-    return True
 
 
 def kept_versions(directory: Path) -> list[int]:

@@ -1,31 +1,26 @@
-"""Gives a model's file the names of its signals and classes, by which a conversion matches them.
+"""Gives a model's file the ``Names`` by which a conversion matches and checks it.
 
-The files of earlier releases lack these names, which only their job or their manifest has.
+The files of earlier releases lack some or all of them, which only their job or their manifest has.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable
 from pathlib import Path
 
-from hetertrain._task.names import NAMES_KEY, Names
-from hetertrain_cloud.store.checkpoints import add_metadata
-from hetertrain_core.releases import interface
-from hetertrain_core.releases.release import Manifest
+from safetensors import SafetensorError
+
+from hetertrain._task.names import Names, recorded_names
+from hetertrain_cloud.store.checkpoints import copy_with_metadata, metadata_of
+from hetertrain_core.base.errors import TaskError
 
 
 def with_names(file: Path, names: Names, folder: Path) -> Path:
-    """Return the file, or a copy in ``folder`` with these names if it records none."""
-    named, text = folder / "named.safetensors", names.metadata().get(NAMES_KEY)
-    return named if text and add_metadata(file, named, NAMES_KEY, text) else file
-
-
-def release_names(manifest: Manifest, path_of: Callable[[str], Path]) -> Names:
-    """Return a release's names. ``path_of`` finds one of its files by its name in the manifest."""
-    found = manifest.interface
-    if interface.FILE in manifest.files:
-        found = json.loads(path_of(interface.FILE).read_bytes())
-    if found is None:
-        return Names.of_input(manifest.input)
-    return Names(*(tuple(found.get(key, ())) for key in interface.NAMES))
+    """Return the file, or a copy in ``folder`` that has those of the names which the file lacks."""
+    try:
+        recorded = recorded_names(metadata_of(file))
+    except SafetensorError, TaskError:
+        return file  # Its reader says what is wrong with it.
+    if (whole := recorded.completed(names)) == recorded:
+        return file
+    copy_with_metadata(file, named := folder / "named.safetensors", whole.metadata())
+    return named

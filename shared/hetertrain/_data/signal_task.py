@@ -145,6 +145,9 @@ class SignalTask(Task):
                 text = f"{_ATTRIBUTES.get(name, name)} has {first['input']!r:.80}, but {text}"
             raise TaskError(f"the task's declared input is invalid: {text}").data_free() from None
 
+    def _signal_input(self) -> SignalInput:
+        return self.signal_input
+
     def trips(self, node: Node, **arguments: Any) -> Trips:
         """Read the node's logs and recordings with ``read_trips``, at the declared rate.
 

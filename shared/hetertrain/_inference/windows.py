@@ -13,12 +13,12 @@ from numpy.typing import NDArray
 
 from hetertrain._data.live.grid import Grid
 from hetertrain._data.live.table import SignalsHeard, SignalTable, as_number
-from hetertrain._data.signals.units import conversion
 from hetertrain._inference.prediction import Outcome, Status
 from hetertrain_core.base.errors import SignalError
 from hetertrain_core.protocol.rules.eligibility import Value
 from hetertrain_core.protocol.signals.declaration import SignalInput
 from hetertrain_core.protocol.signals.timing import HOLD_SECONDS, PAUSE_SECONDS
+from hetertrain_core.protocol.signals.units import conversion
 
 _FLOAT32_MAX = float(np.finfo(np.float32).max)
 

@@ -29,14 +29,12 @@ from hetertrain._task.conversion import Conversion
 from hetertrain._task.loading import fixed_class
 from hetertrain._task.names import names_metadata
 from hetertrain._task.pretrained import start_of
-from hetertrain._task.weights import check_order, load_start, read_start
+from hetertrain._task.weights import START_KEY, check_meaning, load_start, read_start
 from hetertrain_core.aggregation.bound import Start
 from hetertrain_core.learning.layout import Array, ParameterLayout, Role
 
 TORCH_KEY = "hetertrain-torch"
 """In an initial model's metadata: the version of PyTorch that built its frozen tensors."""
-START_KEY = "hetertrain-start"
-"""In an initial model's metadata: its ``Start``."""
 ORIGIN_KEY = "hetertrain-origin"
 """In an initial model's metadata: the ``origin_mark`` of the code that has built it."""
 
@@ -162,7 +160,7 @@ def start_warm(task: Task, model: Any, layout: ParameterLayout, file: Path) -> N
         TaskError: it is of another model, or has values that would not reach the nodes.
     """
     tensors, metadata = read_start(file)
-    check_order(task, metadata, file)
+    check_meaning(task, metadata, file)
     load_start(task, model, layout, tensors, file)
 
 

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from hetertrain_core.evaluation.evaluation import Direction
+    from hetertrain_core.protocol.signals.declaration import SignalInput
 
 Batch = Any
 """Whatever the task's ``train_batches`` gives and its ``loss`` understands."""
@@ -86,6 +87,19 @@ class OldModel:
     """The signals in order, with their units, or empty if the old task declared none."""
     output_classes: Sequence[str]
     """The classes in order, or empty if the old task declared none."""
+    rate: float | None = None
+    """The old ``SignalTask``'s rows per second. This and the following attributes are None if the
+    old task was no ``SignalTask``, or if its file does not record them."""
+    window: int | None = None
+    """The length of its window, in rows."""
+    offsets: dict[str, float] | None = None
+    """The constants that it subtracted from signals or from the target, by name."""
+    target: str | None = None
+    """The signal that it predicted, or an empty text if it had no target."""
+    target_unit: str | None = None
+    """The unit of that signal, or an empty text if it was not converted."""
+    horizon_seconds: float | None = None
+    """How many seconds ahead it predicted its target."""
 
 
 class Task(ABC):
@@ -337,8 +351,11 @@ class Task(ABC):
 
         Rename, delete or compute tensors in ``old.tensors``, or set the old model's names. A
         tensor that is missing afterwards starts fresh. If you reorder signals or classes yourself,
-        also set their new names in ``old``. The method runs without data, for ``--initial-model``.
-        It is skipped for a file that already fits, and whose own task had this method.
+        also set their new names in ``old``. A changed unit, rate, window, offset, target or horizon
+        is refused until you set the new value in ``old``, after any rescaling that it needs.
+
+        The method runs without data, for ``--initial-model``. It is skipped for a file that already
+        fits, and whose own task had this method.
 
         Args:
             old: the old model's tensors and names, to be changed in place.
@@ -374,6 +391,10 @@ class Task(ABC):
             outputs=self.onnx_outputs,
             dynamic_axes=self.onnx_dynamic_axes,
         )
+
+    def _signal_input(self) -> SignalInput | None:
+        """Return the input that a ``SignalTask`` declares. Other tasks have none."""
+        return None
 
     def _complete_model(self, model: nn.Module, node: Node | None) -> None:
         """Finish the result of ``model`` before its tensors are read, as an adapter may have to."""

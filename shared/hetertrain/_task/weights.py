@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from hetertrain._task.interface import Task
 from hetertrain._task.loading import load_task, with_parameters
-from hetertrain._task.names import declared_names, recorded_names
+from hetertrain._task.names import Names, declared_names, names_beside, recorded_names
 from hetertrain._task.tensors import (
     COMPILED,
     StateArrays,
@@ -21,6 +21,7 @@ from hetertrain._task.tensors import (
     unchecked_layout,
     write_tensors,
 )
+from hetertrain_core.aggregation.bound import Start
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.learning.layout import Array, ParameterLayout
 
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
 
 PARAMETERS_KEY, FROZEN_KEY = "hetertrain-parameters", "hetertrain-frozen"
 """In the metadata of a model's file, as JSON: the job's parameters, and ``frozen_of``."""
+START_KEY = "hetertrain-start"
+"""In an initial model's metadata: its ``Start``."""
 
 
 def load_model(
@@ -50,6 +53,8 @@ def load_model(
     Raises:
         TaskError: the task cannot be loaded, the file is not in safetensors format or belongs to
             another model, or the task builds other frozen tensors than the model was trained with.
+            A file belongs to another model if it was trained with other signals, units or classes,
+            or with another rate, window, offset, target or horizon than the task declares.
         FileNotFoundError: the file does not exist.
 
     Example::
@@ -70,7 +75,7 @@ def load_model(
         task = with_parameters(task, parameters)
     model = build_model(task, None)
     check_weights(task, model, tensors, file)
-    check_order(task, metadata, file)
+    check_meaning(task, metadata, file)
     write_tensors(model, tensors)
     frozen = json.loads(metadata.get(FROZEN_KEY, "{}"))
     if frozen and (names := differing(frozen_of(task, model), frozen)):
@@ -95,6 +100,8 @@ def _recorded_parameters(file: Path, metadata: Mapping[str, str]) -> Any:
 def read_weights(file: Path | str) -> tuple[Mapping[str, Array], dict[str, str]]:
     """Return the tensors of a safetensors file, by the names of the plain model, and its metadata.
 
+    The metadata of a release's file also gets the names in the manifest beside it.
+
     Raises:
         FileNotFoundError: there is no such file.
         TaskError: it is not in that format.
@@ -104,21 +111,24 @@ def read_weights(file: Path | str) -> tuple[Mapping[str, Array], dict[str, str]]
     try:
         with safe_open(file, framework="pt") as opened:
             names, metadata = opened.keys(), opened.metadata() or {}
-            return StateArrays(
-                {n.replace(COMPILED, ""): opened.get_tensor(n) for n in names}
-            ), metadata
+            tensors = {n.replace(COMPILED, ""): opened.get_tensor(n) for n in names}
     except SafetensorError as error:
         raise TaskError(
             f"{file} is not a safetensors file ({error}): write one with "
             "safetensors.torch.save_model(model, path)"
         ) from error
+    return StateArrays(tensors), names_beside(Path(file)).metadata() | metadata
 
 
 def read_start(file: Path) -> tuple[Mapping[str, Array], dict[str, str]]:
     """As ``read_weights``, but a missing file is a ``TaskError`` too."""
     if not file.is_file():
         raise TaskError(f"there is no initial model {file}")
-    return read_weights(file)
+    tensors, metadata = read_weights(file)
+    if metadata.get(START_KEY) == Start.RANDOM:  # Untrained weights suit any rate and target.
+        names = recorded_names(metadata)
+        metadata |= Names(names.signals, names.units, names.classes).metadata()
+    return tensors, metadata
 
 
 def load_start(
@@ -144,11 +154,12 @@ def load_start(
         raise TaskError(f"tensor {bad!r} of {file} has a value that is not finite")
 
 
-def check_order(task: Task, metadata: Mapping[str, str], file: Path | str) -> None:
-    """Raise a ``TaskError`` if a file has the task's signals or classes in other places."""
+def check_meaning(task: Task, metadata: Mapping[str, str], file: Path | str) -> None:
+    """Raise a ``TaskError`` if a file's inputs or outputs mean something else than the task's."""
     if why := declared_names(task).misfit(recorded_names(metadata)):
         raise TaskError(
-            f"{file} is of another model: {why}. job create --task with --initial-model converts it"
+            f"{file} is of another model: {why}. Load it with the task that has trained it, or "
+            "convert it: job create --task with --initial-model"
         )
 
 

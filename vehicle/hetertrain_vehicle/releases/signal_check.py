@@ -14,9 +14,9 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from hetertrain._data.live.table import SignalsHeard, as_number
-from hetertrain._data.signals.units import conversion
 from hetertrain_core.base.errors import SignalError, StoreError
 from hetertrain_core.protocol.signals.declaration import SignalInput
+from hetertrain_core.protocol.signals.units import conversion
 from hetertrain_core.releases.release import LACKS_SIGNAL
 from hetertrain_core.releases.standing import NO_REASON, ReasonCode, Why
 from hetertrain_core.storage.files import write_whole

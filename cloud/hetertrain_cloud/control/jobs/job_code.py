@@ -21,6 +21,7 @@ from hetertrain._sandbox.task_declaration import TaskDeclaration
 from hetertrain._task.names import Names, recorded_names
 from hetertrain_cloud.control.bucket.placement import is_to_run
 from hetertrain_cloud.control.db.database import Database
+from hetertrain_cloud.control.db.declaration import declaration_of
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.models import best, kept, model_file
@@ -97,17 +98,38 @@ def check_change(stores: Stores, job: Job, wanted: JobSpecification) -> None:
         raise conflict("model_unfit", f"the job's model does not fit: {why}. {NEW_MODEL}")
 
 
+def check_declared(
+    stores: Stores, job: Job, wanted: JobSpecification, declared: TaskDeclaration | None
+) -> None:
+    """Refuse code or parameters with which a ``SignalTask`` would misread the job's model.
+
+    Raises:
+        ProblemError: 409, naming what has changed.
+    """
+    before = declaration_of(job)
+    if declared is None or before is None or declared.input == before.input:
+        return
+    now = Names.of_input(declared.input)
+    # A package's versions record the names of its initial model, even before the first one.
+    why = now.misfit(names_of(stores, wanted)) if wanted.package else ""
+    if has_begun(stores, job) and wanted.generation <= job.specification.get("generation", 0):
+        why = now.misfit(Names.of_input(before.input)) or why
+    if why:
+        raise conflict("model_unfit", f"the job's model does not fit: {why}. {NEW_MODEL}")
+
+
 def names_of(stores: Stores, job: JobSpecification) -> Names:
     """Return the signals and classes that a job's uploaded initial model records."""
     return _recorded(_file(stores, job.initial_model)) if job.initial_model else Names()
 
 
 def _old_names(stores: Stores, job: Job) -> Names:
-    """Return a job's present names. Earlier releases have kept only a ``SignalTask``'s."""
-    with suppress(ProblemError):  # Its initial model may be lost.
-        if (names := names_of(stores, JobSpecification(**job.specification))) != Names():
-            return names
-    return Names.of_input(TaskDeclaration(**job.declaration).input if job.declaration else None)
+    """Return a job's present names. Its initial model may be older than some of them, or lost."""
+    declared = declaration_of(job)
+    names = Names.of_input(declared.input if declared else None)
+    with suppress(ProblemError):
+        return names.completed(names_of(stores, JobSpecification(**job.specification)))
+    return names
 
 
 def _recorded(file: Path) -> Names:
@@ -177,7 +199,7 @@ def check_rollback(stores: Stores, job: Job, version: int, model: Path) -> None:
         present = JobSpecification(**job.specification)
         try:
             read_fitting(model, layout_of(stores, present))
-            why = names_of(stores, present).misfit(_recorded(model))
+            why = _old_names(stores, job).misfit(_recorded(model))
         except StoreError as error:
             why = str(error)
         if why:

@@ -14,11 +14,12 @@ from pathlib import Path
 from safetensors import SafetensorError
 
 from hetertrain._arrays import HEADLINE_KEY, LAYOUT_KEY, load_initial
-from hetertrain._sandbox.built_model import ORIGIN_KEY, START_KEY, TORCH_KEY, Beginning, origin_mark
+from hetertrain._sandbox.built_model import ORIGIN_KEY, TORCH_KEY, Beginning, origin_mark
 from hetertrain._sandbox.stages import InconclusiveError
 from hetertrain._sandbox.task_process import INITIAL_MODEL, StartError, try_task
 from hetertrain._task.conversion import Conversion
 from hetertrain._task.private import origin_of
+from hetertrain._task.weights import START_KEY
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.job_code import has_begun

@@ -100,6 +100,7 @@ def change_job(
         wanted, seen, lambda: plane.stores.package(wanted.package)
     )
     check_record(wanted, declared)  # Before a model is kept for the change.
+    job_code.check_declared(plane.stores, seen, wanted, declared)
     trained, has_begun = None, job_code.has_begun(plane.stores, seen)
     libraries, model = seen.libraries, Suitability()
     if rules.changes_code(seen, wanted):

@@ -20,7 +20,7 @@ from hetertrain_cloud.control.queries.named_versions import version_number
 from hetertrain_cloud.control.releases.releases import input_of
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.schemas.fields import VersionName
-from hetertrain_cloud.store.model_names import release_names, with_names
+from hetertrain_cloud.store.model_names import with_names
 from hetertrain_cloud.store.records.code_record import code_at
 from hetertrain_core.releases.release import Manifest
 
@@ -106,5 +106,5 @@ def _of_release(stores: Stores, release: Release) -> tuple[Path, Names]:
             "from another release, or upload the weights"
         )
         raise conflict("weights_gone", text)
-    names = release_names(manifest, lambda name: stores.file(files[name].sha256))
+    names = Names.of_release(manifest, lambda name: stores.file(files[name].sha256))
     return stores.file(files[WEIGHTS].sha256), names

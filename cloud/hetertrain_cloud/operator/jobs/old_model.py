@@ -6,18 +6,17 @@ import argparse
 import re
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from hetertrain._export import WEIGHTS
-from hetertrain._task.names import Names
+from hetertrain._task.names import names_beside
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.operator.access.login import connect
 from hetertrain_cloud.operator.transport import Client
 from hetertrain_cloud.schemas.job_specification import IN_CLOUD_PATTERN
-from hetertrain_cloud.store.model_names import release_names, with_names
+from hetertrain_cloud.store.model_names import with_names
 from hetertrain_core.base.errors import SettingsError
-from hetertrain_core.releases.release import Manifest
 
 FORMS = "a safetensors file, job:NAME, job:NAME@VERSION or release:NAME"
 
@@ -47,14 +46,6 @@ def old_model(source: str | Path | None, client: Client | None = None) -> Iterat
             client.http.download(routes.download_initial_model(str(source)).path, folder / WEIGHTS)
             yield folder / WEIGHTS
         elif (file := Path(source)).is_file():
-            yield with_names(file, _beside(file), folder)
+            yield with_names(file, names_beside(file), folder)
         else:
             raise SettingsError(f"there is no initial model {source}: give {FORMS}")
-
-
-def _beside(file: Path) -> Names:
-    with suppress(OSError, ValueError):  # It is no release's file.
-        manifest = Manifest.model_validate_json(file.with_name("manifest.json").read_bytes())
-        if file.name in manifest.files:
-            return release_names(manifest, file.with_name)
-    return Names()

@@ -14,7 +14,7 @@ from itertools import takewhile
 
 from hetertrain._data.csv_file.body import Record, width_of
 from hetertrain._data.csv_file.cells import MISSING, POINT_NUMBER, is_units_row, is_value, unit_in
-from hetertrain._data.signals.units import is_unit
+from hetertrain_core.protocol.signals.units import is_unit
 
 _ROWS_BELOW_MAX, _TYPED_ROWS = 4, 9
 _ALSO_WORDS = ("n", "min")

@@ -6,8 +6,8 @@ import re
 import unicodedata
 from contextlib import suppress
 
-from hetertrain._data.signals.units import conversion, is_unit
 from hetertrain_core.base.errors import SignalError
+from hetertrain_core.protocol.signals.units import conversion, is_unit
 
 _BRACKETS = re.compile(r"\s*[\[({](?!\d+[\])}]).*")
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[^\W\d_A-Z]+|\d+|%")

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from functools import lru_cache
 
 from hetertrain._data.logs.log import Log, Signal
-from hetertrain._data.signals.units import is_same_unit, is_unit, standard_unit, units_like
 from hetertrain_core.base.errors import LogError, SignalError
+from hetertrain_core.protocol.signals.units import is_same_unit, is_unit, standard_unit, units_like
 
 _SEPARATORS = " _-.,:;*|/()[]{}<>"
 _SEPARATOR = f"[{re.escape(_SEPARATORS)}]"

@@ -19,11 +19,11 @@ from hetertrain._data.logs.samples import LogSamples
 from hetertrain._data.logs.split import DATED_SECONDS
 from hetertrain._data.logs.tabular.table_options import TableOptions
 from hetertrain._data.logs.trips import Trip, Trips
-from hetertrain._data.signals.units import is_same_unit
 from hetertrain._data.skipped import Skipped, report, without_repeats
 from hetertrain_core.base.errors import NoDataError, SignalError
 from hetertrain_core.base.systems import MACOS, require_linux
 from hetertrain_core.base.text import first_of, printable
+from hetertrain_core.protocol.signals.units import is_same_unit
 
 if TYPE_CHECKING:
     from hetertrain._task import Node

@@ -23,11 +23,11 @@ from hetertrain._data.logs.resampling import VALUES_MAX, parts_of, resample
 from hetertrain._data.logs.samples import LogSamples, SampleSpan, TripSamples, encoded, reaches
 from hetertrain._data.logs.tabular.table_options import TableOptions
 from hetertrain._data.logs.trips import Trip
-from hetertrain._data.signals.units import conversion
 from hetertrain._data.skipped import Skipped
 from hetertrain_core.base.errors import LogError, SettingsError, SignalError, TableError
 from hetertrain_core.protocol.signals.names import SIGNALS_MAX
 from hetertrain_core.protocol.signals.timing import PAUSE_SECONDS, RATE_MAX, RATE_MIN
+from hetertrain_core.protocol.signals.units import conversion
 
 
 class CachedResult(NamedTuple):

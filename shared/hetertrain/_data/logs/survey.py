@@ -13,8 +13,8 @@ import numpy as np
 from hetertrain._data.logs.log import Log, Samples, Signal
 from hetertrain._data.logs.precision import precision_warnings
 from hetertrain._data.logs.rival_files import FileSpan, rivals
-from hetertrain._data.signals.units import standard_unit
 from hetertrain_core.protocol.signals.timing import JITTER_SECONDS, PAUSE_SECONDS, is_fresh
+from hetertrain_core.protocol.signals.units import standard_unit
 
 PERIODS_MAX = 3.0
 """A gap of more than this many usual periods is left out of the rate, and interrupts the plot."""

@@ -13,7 +13,7 @@ from hetertrain._task.conversion.growing import Growth
 from hetertrain._task.conversion.matching import match_tensors, with_branches_moved
 from hetertrain._task.conversion.probe import probing
 from hetertrain._task.conversion.report import HOOK, Conversion, refusal
-from hetertrain._task.interface import OldModel, Task
+from hetertrain._task.interface import Task
 from hetertrain._task.names import CONVERTS_KEY, declared_names, recorded_names
 from hetertrain._task.tensors import StateArrays
 from hetertrain._task.weights import FROZEN_KEY, load_start, read_start
@@ -35,14 +35,14 @@ def start_from(task: Task, model: nn.Module, layout: ParameterLayout, file: Path
     tensors = old
     if type(task).convert_weights is not Task.convert_weights:
         state = {place.name: place.shape for place in layout.places}
-        fits = before == now and all(state.get(n) == each.shape for n, each in old.items())
+        fits = now.repeat(before) and all(state.get(n) == each.shape for n, each in old.items())
         if not (fits and CONVERTS_KEY in metadata):  # It would be converted a second time.
-            signals = dict(zip(before.signals, before.units, strict=True))
-            task.convert_weights(given := OldModel(dict(old), signals, list(before.classes)))
+            task.convert_weights(given := before.old_model(dict(old)))
             before, tensors = declared_names(given), given.tensors
             notes.append(f"{HOOK} has run first; the other lines are about its result")
-    if text := now.other_unit(before):
-        raise refusal(text, f"Keep the unit, or rescale the weights and set the unit in {HOOK}")
+    if changes := now.changes(before):
+        remedy = f"Undo that, or rescale the weights if they need it, and end {HOOK} with"
+        raise refusal("; ".join(changes), f"{remedy}: {'; '.join(changes.values())}")
     match = match_tensors(task, model, layout, tensors)
     is_changed = match.is_resized or now.differ_from(before)
     if match.fits and not is_changed:

@@ -1,4 +1,4 @@
-"""How a task declares its signals: their names, rate and hold time.
+"""How a task declares its signals: their names, units, rate and hold time.
 
 It may import what ``protocol`` may.
 """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Annotated, Self
+from typing import Annotated, Any, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
@@ -76,6 +76,25 @@ class SignalInput(_Declared):
         if self.target is not None:
             columns.setdefault(self.target.signal, self.target.unit)
         return columns
+
+    @property
+    def meaning(self) -> dict[str, Any]:
+        """What the model's numbers mean, by the names of a ``SignalTask``'s attributes.
+
+        Without a target, ``target`` is an empty text. Hold times are left out, because they only
+        decide where a trip ends.
+        """
+        target = self.target
+        return {
+            "signals": list(self.signals),
+            "units": list(self.units),
+            "rate": self.rate,
+            "window": self.window,
+            "offsets": {name: offset for name, offset in self.offsets.items() if offset},
+            "target": target.signal if target else "",
+            "target_unit": self.columns[target.signal] if target else "",
+            "horizon_seconds": target.horizon_seconds if target else 0.0,
+        }
 
     @property
     def horizon_rows(self) -> int:

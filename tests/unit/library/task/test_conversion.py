@@ -422,7 +422,7 @@ REFUSED = {
     "narrower": (CNN, {}, {"width": 4}, "has shrunk from 6 to 4"),
     "fewer unnamed": (CNN, {"is_named": False}, {"signals": "abcd"}, "Declare input_signals"),
     "inserted unnamed": (CNN, {"is_named": False}, {"signals": "abxcde"}, "are not the last"),
-    "unit": (CNN, {"input_signals": UNITS}, {"input_signals": UNITS | {"c": "m/s"}}, "'c' was in"),
+    "unit": (CNN, {"input_signals": UNITS}, {"input_signals": UNITS | {"c": "m/s"}}, "'c' was km"),
     "no inputs": (CNN, {}, {"signals": "edcba", "inputs": lambda _: None}, r"inputs\(\)"),
     "frozen": (frozen_reader, {}, {"signals": "abcdex"}, "'2.weight' is frozen"),
     "flat anchors": (anchors, {}, {"classes": "psqr"}, "no axis of a tensor clearly follows"),

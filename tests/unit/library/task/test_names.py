@@ -13,7 +13,8 @@ def test_a_signal_task_names_its_signals_by_itself():
         output_classes = ("calm", "hasty")
         model = optimizer = None
 
-    assert declared_names(Style()) == Names(("Speed", "Yaw"), ("km/h", ""), ("calm", "hasty"))
+    names = ("Speed", "Yaw"), ("km/h", ""), ("calm", "hasty")
+    assert declared_names(Style()) == Names(*names, 10, 20, {}, "", "", 0)
 
 
 @pytest.mark.parametrize(

@@ -45,8 +45,8 @@ from hetertrain._data.logs.tabular.table_head import Head
 from hetertrain._data.logs.tabular.table_header_rows import read_head
 from hetertrain._data.logs.tabular.table_images import is_image
 from hetertrain._data.logs.tabular.tabular import Layout
-from hetertrain._data.signals.units import is_unit
 from hetertrain_core.base.errors import LogError, TableError
+from hetertrain_core.protocol.signals.units import is_unit
 
 _RECORDING = re.compile(r"\d{8}-.*\.csv\.gz")
 _ISO = re.compile(r"\d{4}-\d\d-\d\d[T ][\d:.]+(Z|[+-][\d:]+)?")

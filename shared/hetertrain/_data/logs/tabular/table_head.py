@@ -11,9 +11,9 @@ from typing import NamedTuple
 from hetertrain._data.csv_file.cells import MISSING, POINT_NUMBER, with_ascii_brackets
 from hetertrain._data.logs.log import Log
 from hetertrain._data.logs.tabular.dates import parse_moment
-from hetertrain._data.signals.units import is_unit
 from hetertrain_core.base.errors import LogError
 from hetertrain_core.base.text import first_of, printable
+from hetertrain_core.protocol.signals.units import is_unit
 
 _WITH_UNIT = re.compile(r"(.*\S)\s*(?:\[(?!\d+\])([^\[\]]*)\]|\((?!\d+\))([^()]*)\))|(.*) \[1\]")
 _RACECAPTURE = re.compile(r'([^|]+)\|"?([^|"]*)"?(?:\|[-\d.]+){1,3}')

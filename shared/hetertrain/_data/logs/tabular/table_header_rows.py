@@ -15,8 +15,8 @@ from hetertrain._data.csv_file.header import Typed
 from hetertrain._data.logs.name_units import unit_in_name
 from hetertrain._data.logs.tabular.table_head import Head, grouped_headings, split_unit
 from hetertrain._data.logs.tabular.time_column import is_time_name
-from hetertrain._data.signals.units import is_unit, joint_unit
 from hetertrain_core.base.errors import LogError
+from hetertrain_core.protocol.signals.units import is_unit, joint_unit
 
 _NAME = re.compile(r"\s*[^\W\d]{4}")
 """A cell that starts with a word this long is more likely a name than an unknown unit."""

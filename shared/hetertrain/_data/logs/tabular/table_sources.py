@@ -22,10 +22,10 @@ from hetertrain._data.logs.split import DATED_SECONDS
 from hetertrain._data.logs.tabular.dates import parse_moment
 from hetertrain._data.logs.tabular.table_columns import Column, Texts, as_texts
 from hetertrain._data.logs.tabular.table_head import Head
-from hetertrain._data.signals.units import is_unit
 from hetertrain_core.base.errors import LogError
 from hetertrain_core.protocol.signals.names import Origin
 from hetertrain_core.protocol.signals.timing import PAUSE_SECONDS
+from hetertrain_core.protocol.signals.units import is_unit
 
 GROUPS_MAX = 10_000
 """The most sources, or origins, in one table."""

@@ -40,9 +40,9 @@ from hetertrain._data.logs.tabular.table_laps import LAP, by_clock, by_laps, res
 from hetertrain._data.logs.tabular.table_options import PER_SECOND, TIME_UNITS, TableOptions
 from hetertrain._data.logs.tabular.table_values import TableValues
 from hetertrain._data.logs.tabular.time_column import find_time, numeric_date
-from hetertrain._data.signals.units import standard_unit
 from hetertrain_core.base.errors import LogError
 from hetertrain_core.protocol.signals.timing import PAUSE_SECONDS
+from hetertrain_core.protocol.signals.units import standard_unit
 
 _EPOCH_SECONDS = (946_684_800, 4_102_444_800)
 """The years 2000 to 2099."""

@@ -29,8 +29,8 @@ from hetertrain._data.logs.tabular.table_columns import (
     numbers_of,
 )
 from hetertrain._data.logs.tabular.table_head import Head
-from hetertrain._data.signals.units import conversion, is_unit
 from hetertrain_core.base.errors import SignalError
+from hetertrain_core.protocol.signals.units import conversion, is_unit
 
 _BRACKETS = re.compile(r"\((\d[\d.,]*)\)")
 _CODE = re.compile(r"\d+\s*[ACFGJKN]")

@@ -26,9 +26,9 @@ from hetertrain._data.logs.tabular.table_images import (
 from hetertrain._data.logs.tabular.table_sources import Grouping, Rows, groups
 from hetertrain._data.logs.tabular.table_times import TableTimes
 from hetertrain._data.logs.tabular.table_values import Cells, TableValues
-from hetertrain._data.signals.units import is_same_unit, is_unit, joint_unit
 from hetertrain_core.base.errors import LogError, SignalError
 from hetertrain_core.protocol.signals.names import Origin, unknown_signal
+from hetertrain_core.protocol.signals.units import is_same_unit, is_unit, joint_unit
 
 _NAME_COLUMNS = ("signal", "signalname", "name", "path", "pid", "variable", "parameter", "channel")
 _VALUE_COLUMNS = ("physicalvalue", "value", "signalvalue", "val")

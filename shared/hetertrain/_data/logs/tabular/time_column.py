@@ -20,8 +20,8 @@ from hetertrain._data.logs.tabular.dates import DAY_SECONDS, are_dotted_clocks, 
 from hetertrain._data.logs.tabular.table_head import Head, fold, split_unit
 from hetertrain._data.logs.tabular.table_images import image_columns, is_image, times_of_images
 from hetertrain._data.logs.tabular.table_options import PER_SECOND, TableOptions
-from hetertrain._data.signals.units import is_unit
 from hetertrain_core.base.errors import LogError
+from hetertrain_core.protocol.signals.units import is_unit
 
 _EPOCH = re.compile(r"1\d{9}(\d{3}){0,3}([.,]\d+)?")
 _UNIT = f"(?P<unit>{'|'.join(PER_SECOND)})?"

@@ -108,12 +108,14 @@ def test_recording_follows_the_job_and_a_manifest_its_version(bench, create, mon
     assert change(client, record={"min_trips": 9}).is_success
     monkeypatch.setattr(releases, "TASK", "declaring:Forecast")
     releases.keep_versions(bench, 3)
-    (warning,) = change(client, parameters={"target": "Oil"}).json()["model_warnings"]
+    assert change(client, parameters={"target": "Oil"}).json()["code"] == "model_unfit"
+    anew = change(client, parameters={"target": "Oil"}, generation=1)
+    (warning,) = anew.json()["model_warnings"]
     assert "also need Heat" in warning
     assert (plan(bench).signals, plan(bench).min_trips) == (("Speed", "Oil", "Heat"), 9)
 
     enrol(bench, client, ["van", "bus", "cab", "car", "taxi"])
-    releases.create(client, watch="error <= 1 for 1h")
+    releases.create(client, version=3, watch="error <= 1 for 1h")
     release_files.export_next(bench.plane)
     said = {"van": ("waiting", "it lacks Speed"), "bus": ("refused", f"{DECLINED}no use of Speed")}
     said["cab"] = "in_use", "it lacks a signal: Speed has no valid value"

@@ -6,8 +6,8 @@ import pytest
 from pyarrow import parquet
 
 from hetertrain import read_log, read_trips
-from hetertrain._data.signals.units import conversion
 from hetertrain_core.base.errors import LogError, SettingsError, SignalError
+from hetertrain_core.protocol.signals.units import conversion
 from tests.support.logs.tables import JUNE, ROWS, write
 
 SAVVYCAN = "Time Stamp,ID,Extended,Dir,Bus,LEN,D1,D2"

@@ -153,6 +153,11 @@ def is_same_unit(one: str, other: str) -> bool:
         return False
 
 
+def is_respelt(one: str, other: str) -> bool:
+    """Tell whether two declared units are the same. A missing unit equals only a missing one."""
+    return bool(one.strip()) == bool(other.strip()) and is_same_unit(one, other)
+
+
 @lru_cache(maxsize=1024)
 def _standard(unit: str) -> str:
     """Return a unit as ``_QUANTITIES`` spells it. An Â is left by UTF-8 read as Windows-1252."""
