@@ -105,6 +105,7 @@ def test_the_api_answers_what_the_release_did(commit, kind, address, tmp_path, m
             keys, rows = KEPT[name], client.get(f"/api/v1/{name}?limit=200").json()["items"]
             for row in old[name]:
                 assert [row[key] for key in keys] in [[each[key] for key in keys] for each in rows]
+        assert client.get("/api/v1/jobs/fleet").json()["specification"]["outliers"] == "suspend"
         if old["promoted"] is not None:
             for path in (
                 "metrics",

@@ -280,8 +280,6 @@ def without_defaults(specification: Specification, options: Mapping[str, Option]
         or _entry(options[name].kind, specification[name], options[name].default)
         != options[name].default
     }
-    if kept.get("outliers") == "alert" and not kept.get("evaluate_on_nodes"):
-        del kept["outliers"]  # Without evaluation on nodes, the API reports the default as this.
     for table in [name for name in kept if name in options and options[name].kind == "table"]:
         keys = {name.removeprefix(f"{table}."): options[name] for name in options if "." in name}
         kept[table] = without_defaults(kept[table], keys)

@@ -289,9 +289,6 @@ def change_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Convers
         del wanted["evaluate_on_nodes"]  # The cloud runs no packaged task: as for a new job.
     from_cloud = sorted(present.parameters.keys() - given["parameters"].keys())
     _, made = add_code(client, partial(_upload, client), a, wanted, from_cloud)
-    if wanted["evaluate_on_nodes"] and not present.evaluate_on_nodes and "outliers" not in given:
-        # A job without results stores "alert" in place of the default.
-        wanted["outliers"] = "ignore" if present.outliers == "ignore" else "suspend"
     # Checking code takes a while, in which others may have changed other options.
     changed = {name: value for name, value in wanted.items() if before.get(name) != value}
     before = as_sent(client.send(routes.show_job(a.name)).specification)

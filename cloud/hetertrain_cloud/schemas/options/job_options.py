@@ -360,8 +360,6 @@ class JobOptions(BaseModel):
     def _check_evaluation(self) -> Self:
         if (self.evaluation_seconds or self.evaluation_nodes) and not self.evaluate_on_nodes:
             raise ValueError("evaluation_seconds and evaluation_nodes need evaluate_on_nodes")
-        if self.outliers == "suspend" and not self.evaluate_on_nodes:
-            object.__setattr__(self, "outliers", "alert")  # Without results, nobody is suspended.
         return self
 
     @model_validator(mode="after")
@@ -373,7 +371,7 @@ class JobOptions(BaseModel):
             if given:
                 raise ValueError(f"{given[0]} needs [privacy]: a plain job does not take it")
             return self
-        if self.outliers == "alert":
+        if self.outliers == "alert":  # Earlier releases wrote it into every private job.
             given.remove("outliers")
         if self.strategy == FEDAVG.name:  # It is what a private job does, and stored ones name it.
             given.remove("strategy")

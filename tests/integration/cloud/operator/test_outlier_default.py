@@ -18,6 +18,7 @@ from tests.support.cloud.control import TASK, control_plane
         ({}, "", "suspend"),
         ({}, 'outliers = "alert"', "alert"),
         ({"outliers": "ignore"}, "", "ignore"),
+        ({"outliers": "alert"}, "", "alert"),
         ({"evaluate_on_nodes": True, "outliers": "alert"}, "", "alert"),
     ],
 )
@@ -32,3 +33,14 @@ def test_a_job_whose_vehicles_evaluate_suspends(tmp_path, monkeypatch, created, 
         assert main(["job", "change", "fleet", str(file)]) == 0
 
         assert client.get("/api/v1/jobs/fleet").json()["specification"]["outliers"] == expected
+
+
+def test_a_program_that_turns_evaluation_on_gets_the_default_too(tmp_path):
+    with control_plane(tmp_path) as bench:
+        client = bench.client()
+        job = client.post("/api/v1/jobs", json={"name": "fleet", "specification": {"task": TASK}})
+
+        wanted = job.json()["specification"] | {"evaluate_on_nodes": True}
+        changed = client.put("/api/v1/jobs/fleet", json=wanted, headers={"If-Match": "*"})
+
+        assert changed.json()["specification"]["outliers"] == "suspend"

@@ -168,9 +168,9 @@ def test_an_included_node_is_no_suspect_and_one_that_is_away_only_if_it_is_suspe
     [
         ({"evaluate_on_nodes": True}, "suspend"),
         ({"evaluate_on_nodes": True, "outliers": "alert"}, "alert"),
-        ({}, "alert"),
-        ({"outliers": "suspend"}, "alert"),
-        ({"privacy": {}}, "alert"),
+        ({}, "suspend"),
+        ({"outliers": "suspend"}, "suspend"),
+        ({"privacy": {}}, "suspend"),
         ({"privacy": {}, "outliers": "alert"}, "alert"),
     ],
 )
