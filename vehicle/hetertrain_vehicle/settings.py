@@ -58,6 +58,7 @@ class VehicleSettings(SignalSettings, BrokerSettings):
 
     section: ClassVar[str] = "vehicle"
     is_partial: ClassVar[bool] = False
+    is_strict: ClassVar[bool] = True
 
     job: str = Field("", description="the job to work on; unset: the control plane assigns one")
     accept_jobs: tuple[str, ...] = Field(

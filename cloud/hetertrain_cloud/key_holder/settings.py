@@ -19,6 +19,7 @@ class KeyHolderSettings(Settings):
     """Settings of a key holder."""
 
     section: ClassVar[str] = "key_holder"
+    is_strict: ClassVar[bool] = True
 
     state_directory: Path = Field(
         Path("state"), description="directory for durable state; the ledger is in key-holder/"

@@ -39,7 +39,10 @@ def _run(installed: Parts, namespace: argparse.Namespace) -> int:
     wanted = SECOND_NAMES.get(namespace.part, namespace.part)
     parts = {n: c() for n, c in installed.items() if wanted in (None, n)}
     found = {name: config.given(part, {}, namespace.config) for name, part in parts.items()}
-    config.warn(warning for each in found.values() for warning in each.warnings)
+    if wanted in parts:
+        config.report_unknown(parts[wanted], found[wanted])
+    else:  # This machine may run no vehicle, so an unknown name need not be an error.
+        config.warn(message for each in found.values() for message in each.unknown)
     rows = {name: _origins(part, found[name]) for name, part in parts.items()}
     if namespace.json:
         print_json({api_name(name): settings for name, settings in rows.items()})

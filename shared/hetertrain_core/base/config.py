@@ -24,7 +24,7 @@ from pydantic.fields import FieldInfo
 
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.base.setting_names import PREFIX as PREFIX
-from hetertrain_core.base.setting_names import SettingNames
+from hetertrain_core.base.setting_names import SettingNames, own_variables
 from hetertrain_core.base.text import encoding_of, printable, suggestion
 from hetertrain_core.base.toml_text import parse_toml
 
@@ -43,11 +43,12 @@ class Settings(BaseModel):
         hide_input_in_errors=True,
         validate_default=True,
         defer_build=True,
-        protected_namespaces=(),  # Before 2.10, pydantic warns of every field named model_*.
     )
     section: ClassVar[str] = "common"
     is_partial: ClassVar[bool] = False
     """Whether the section has more keys, which are another class's business."""
+    is_strict: ClassVar[bool] = False
+    """Whether any name that no part reads is an error, because it may be a lost restriction."""
 
     def note_overrides(self, names: frozenset[str]) -> None:
         """Learn from ``load`` which values a flag, a variable or the part's own table gave."""
@@ -67,8 +68,8 @@ class Given:
 
     values: dict[str, Any]
     origins: dict[str, str]
-    warnings: tuple[str, ...] = ()
-    """About names that no part reads."""
+    unknown: tuple[str, ...] = ()
+    """A message for each table, key or variable that no part reads."""
 
 
 def load[S: Settings](
@@ -77,11 +78,11 @@ def load[S: Settings](
     """Collect and validate a part's settings.
 
     Raises:
-        SettingsError: the file cannot be read, or a value is missing or wrong; the message names
-            flag, variable and key.
+        SettingsError: the file cannot be read, a name is unknown, or a value is missing or wrong;
+            the message names flag, variable and key.
     """
     found = given(settings_class, flags, file)
-    warn(found.warnings)
+    report_unknown(settings_class, found)
     try:
         settings = settings_class(**found.values)
     except ValidationError as error:
@@ -103,7 +104,7 @@ def given(settings_class: type[Settings], flags: Mapping[str, object], file: Pat
         names = printable(", ".join(stray))
         raise SettingsError(f"{names} in {path} must be in a table, as [{section}]")
     _check_keys(settings_class, tables.get(section, {}), path)
-    known = settings_class.model_fields
+    known, environment = settings_class.model_fields, own_variables(os.environ)
     values: dict[str, Any] = {}
     origins: dict[str, str] = {}
     for table in ("common", section):
@@ -114,14 +115,29 @@ def given(settings_class: type[Settings], flags: Mapping[str, object], file: Pat
     for prefix in (PREFIX, f"{PREFIX}{section.upper()}_"):
         for name, info in known.items():
             variable = f"{prefix}{name.upper()}"
-            text = os.environ.get(variable)
-            if text:
+            if text := environment.get(variable):
                 values[name] = _parts(name, text, _container(info))
                 origins[name] = f"environment {variable}"
     for name, value in flags.items():
         values[name] = value
         origins[name] = f"flag {flag_name(name)}"
-    return Given(values, origins, _check_other_names(settings_class, tables, path))
+    if settings_class.is_partial:
+        return Given(values, origins)
+    names = SettingNames(section, known)
+    unknown = (*names.unknown_in_file(tables, str(path)), *names.unknown_variables(environment))
+    return Given(values, origins, tuple(map(printable, unknown)))
+
+
+def report_unknown(settings_class: type[Settings], found: Given) -> None:
+    """Warn of the names that no part reads.
+
+    Raises:
+        SettingsError: there is such a name, and the class ``is_strict``.
+    """
+    if found.unknown and settings_class.is_strict:
+        advice = "Correct or remove each such name, because a restriction in it would not apply."
+        raise SettingsError("\n".join((*found.unknown, advice)))
+    warn(found.unknown)
 
 
 def warn(warnings: Iterable[str]) -> None:
@@ -286,21 +302,6 @@ def _check_keys(
         raise SettingsError(
             f"unknown key {printable(name)} in [{settings_class.section}] of {path}{hint}"
         )
-
-
-def _check_other_names(
-    settings_class: type[Settings], tables: Mapping[str, Any], path: Path | None
-) -> tuple[str, ...]:
-    """Return a warning for each name that no part reads; raise if it hides an owner's rule."""
-    if settings_class.is_partial:
-        return ()
-    names = SettingNames(settings_class.section, settings_class.model_fields)
-    unknown = [*names.unknown_in_file(tables, str(path)), *names.unknown_variables(os.environ)]
-    for each in unknown:
-        if each.lost_rule in settings_class.model_fields:
-            rule = f"{each.lost_rule} of [{settings_class.section}]"
-            raise SettingsError(f"{rule} would be ignored: {each.message}")
-    return tuple(each.message for each in unknown)
 
 
 def _explain(

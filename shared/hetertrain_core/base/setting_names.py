@@ -2,39 +2,30 @@
 
 One file and one environment serve several parts, which may not all be installed, so the names of
 every part are listed here. A test compares the lists with the settings classes.
-
-A new job option need not be listed: only the aggregator checks ``[aggregator]`` and its variables.
-Those that are listed may also be in ``[common]`` without a warning from the other parts.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from typing import Any
 
-from hetertrain_core.base.text import closest, printable, suggestion
+from hetertrain_core.base.text import closest, suggestion
 
 PREFIX = "HETERTRAIN_"
-TYPO_SIMILARITY_MIN = 0.8
+PREFIX_SIMILARITY_MIN = 0.9
+"""A prefix with one wrong character, such as ``HETER_TRAIN_``, is this similar to ``PREFIX``."""
 
 _CONNECTION = """state_directory broker_host broker_port broker_username broker_password
     broker_websocket_path broker_ca_file tls_ca_file tls_certificate_file tls_key_file"""
 _JOB = f"{_CONNECTION} job control_url authority_file task"
-_RULES = """key_holder_fingerprint max_epsilon privacy_delta privacy_directory
-    max_epsilon_per_year allow_without_noise privacy_witness_file job_rule_signals
-    train_when send_when install_when accept_jobs accept_publishers megabytes_per_month
-    processor_seconds_per_day disk_mib trainer_cpu_share trainer_memory_mib signals_seconds_max
-    reserve_share trusted_tasks accept_models accept_shadows model_formats record_signals
-    record_mib record_days
-    predict_signals share_recordings"""
 _KEYS = {
     "aggregator": f"""{_JOB} policy sync_seconds sync_deadline_seconds cut_seconds cut_fraction
         pace_steps server_rate parameters seed keep_journal new_run evaluate_on_nodes max_versions
         stop_when initial_model package code_number generation
         evaluation_seconds evaluation_nodes headline_metric
         headline_direction strategy strategy_options compression pace_seconds pacing outliers
-        megabytes_per_month
+        megabytes_per_month fix_batch_norm shared_moment class_offset
         parked_nodes deadline_days privacy key_holders_file own_key_holder_state plan_instance""",
     "broker": "port",
     "cell": """node control_url claim_file state_directory advertised_host advertised_port
@@ -55,7 +46,13 @@ _KEYS = {
         share_log latitude longitude own_work_config""",
     "key_holder": """state_directory listen_host listen_port max_epsilon privacy_delta batch_min
         cloud_token_file witness_file""",
-    "vehicle": f"""{_JOB} {_RULES} fleet_key allow_weak_sandbox allow_older_landlock node cell cells
+    "vehicle": f"""{_JOB} fleet_key allow_weak_sandbox allow_older_landlock node cell cells
+        key_holder_fingerprint max_epsilon privacy_delta privacy_directory max_epsilon_per_year
+        allow_without_noise privacy_witness_file job_rule_signals train_when send_when install_when
+        accept_jobs accept_publishers megabytes_per_month processor_seconds_per_day disk_mib
+        trainer_cpu_share trainer_memory_mib signals_seconds_max reserve_share trusted_tasks
+        accept_models accept_shadows model_formats record_signals record_mib record_days
+        predict_signals share_recordings
         cell_patience_seconds depot tier follow_link limit_link labels seed step_seconds_min
         trainer_nice
         trainer_device trainer_threads trainer_load_seconds trainer_patience_seconds signals
@@ -65,20 +62,25 @@ _KEYS = {
         statistics_seconds""",
 }
 KEYS = {section: frozenset(names.split()) for section, names in _KEYS.items()}
-OWNER_RULES = frozenset(_RULES.split())
-"""Settings that restrict a vehicle: without one, it would do what its owner forbids."""
 OTHER_VARIABLES = ("CONFIG", "TOKEN")
-_OPEN = "aggregator"
-"""The part whose list may be incomplete. Other parts only look for misplaced rules in its names."""
+_SERVICE_LINK = re.compile(
+    r"(\w+?)_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)?)"
+)
 
 
-@dataclass(frozen=True, slots=True)
-class Unknown:
-    """A name that no part reads."""
+def own_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that are not empty, and that Kubernetes has not set for a service.
 
-    message: str
-    lost_rule: str
-    """The owner's rule that it was probably meant to set; empty: none."""
+    A service named ``hetertrain-broker`` gives every pod ``HETERTRAIN_BROKER_SERVICE_HOST``,
+    ``HETERTRAIN_BROKER_PORT=tcp://…`` and more. A port number in the latter is the user's own.
+    """
+
+    def is_link(name: str, value: str) -> bool:
+        if not (link := _SERVICE_LINK.fullmatch(name)):
+            return False
+        return f"{link[1]}_SERVICE_HOST" in environment and (link[2] != "PORT" or "://" in value)
+
+    return {name: text for name, text in environment.items() if text and not is_link(name, text)}
 
 
 class SettingNames:
@@ -89,50 +91,44 @@ class SettingNames:
         self._all = frozenset[str]().union(*self._parts.values())
         self._section = section
 
-    def unknown_in_file(self, tables: Mapping[str, Any], file: str) -> Iterator[Unknown]:
-        """Yield the unknown tables and keys of a settings file."""
+    def unknown_in_file(self, tables: Mapping[str, Any], file: str) -> Iterator[str]:
+        """Yield a message for each unknown table and key of a settings file."""
         known = self._parts | {"common": self._all}
         for name, table in tables.items():
             if name not in known:
                 hint = suggestion(f"[{name}]", (f"[{each}]" for each in known))
-                message = f"unknown table [{name}] in {file}{hint}"
-                yield Unknown(printable(message), self._rule_among(_keys({name: table})))
+                yield f"unknown table [{name}] in {file}{hint}"
                 continue
             for key in sorted(table.keys() - known[name]):
                 homes = " or ".join(f"[{p}]" for p, keys in self._parts.items() if key in keys)
                 hint = f": it belongs in {homes}" if homes else suggestion(key, known[name])
-                message = f"unknown key {key} in [{name}] of {file}{hint}"
-                rule = self._rule_among(_keys({key: table[key]}))
-                if rule or self._knows_keys_of(name):
-                    yield Unknown(printable(message), rule)
+                yield f"unknown key {key} in [{name}] of {file}{hint}"
+            if name in ("common", self._section):
+                yield from self._nested_settings(name, table, file)
 
-    def unknown_variables(self, environment: Mapping[str, str]) -> Iterator[Unknown]:
-        """Yield the unknown ``HETERTRAIN_`` variables; a message never has their values."""
+    def _nested_settings(self, name: str, table: Mapping[str, Any], file: str) -> Iterator[str]:
+        """Find the lines that were appended below a header such as ``[vehicle.labels]``.
+
+        Settings of one word, such as ``depot``, are likely labels, so they are not reported.
+        """
+        for key, inner in table.items():
+            for each in inner if isinstance(inner, dict) else ():
+                if "_" in each and each in self._parts[self._section]:
+                    yield f"setting {each} inside [{name}.{key}] of {file}: it belongs in [{name}]"
+
+    def unknown_variables(self, variables: Iterable[str]) -> Iterator[str]:
+        """Yield a message for each unknown name that begins with ``HETERTRAIN_``, and for each
+        that ends with one of this part's settings and has a misspelt prefix.
+        """
         own = (f"{part}_{key}" for part, keys in self._parts.items() for key in keys)
-        known = {name.upper() for name in (*own, *self._all, *OTHER_VARIABLES)}
-        for variable, value in sorted(environment.items()):
-            is_known = variable.removeprefix(PREFIX) in known
-            if value and variable.upper().startswith(PREFIX) and not is_known:
-                name = variable[len(PREFIX) :]
-                match = closest(name, known)
+        known = {f"{PREFIX}{name.upper()}" for name in (*own, *self._all, *OTHER_VARIABLES)}
+        endings = tuple(f"_{key.upper()}" for key in self._parts[self._section])
+        for variable in sorted(set(variables) - known):
+            name = variable.upper()
+            is_misspelt = name.endswith(endings) and closest(
+                name[: len(PREFIX)], [PREFIX], PREFIX_SIMILARITY_MIN
+            )
+            if name.startswith(PREFIX) or is_misspelt:
+                match = closest(name[len(PREFIX) :], (each.removeprefix(PREFIX) for each in known))
                 hint = f": did you mean {PREFIX}{match}?" if match else ""
-                rule = self._rule_among((name, name.partition("_")[2]))
-                if rule or self._knows_keys_of(name.partition("_")[0].lower()):
-                    yield Unknown(printable(f"unknown variable {variable}{hint}"), rule)
-
-    def _knows_keys_of(self, part: str) -> bool:
-        return part != _OPEN or self._section == _OPEN
-
-    def _rule_among(self, keys: Iterable[str]) -> str:
-        meant = (closest(key, self._all, TYPO_SIMILARITY_MIN) for key in keys)
-        return next((name for name in meant if name in OWNER_RULES), "")
-
-
-def _keys(value: object) -> Iterator[str]:
-    """Yield the keys of a TOML value at every depth."""
-    if isinstance(value, dict):
-        yield from value
-        value = list(value.values())
-    if isinstance(value, list):
-        for inner in value:
-            yield from _keys(inner)
+                yield f"unknown variable {variable}{hint}"

@@ -2,7 +2,7 @@
 without its memory. What was acknowledged is in the model exactly once, and the model is what a
 serial replay gives.
 
-``HETERTRAIN_KILLS`` says how many kills; ``script/soak`` asks for more.
+``SOAK_KILLS`` says how many kills; ``script/soak`` asks for more.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from hetertrain_lab.demo.fleet import FleetPlan, ProcessFleet
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
-KILLS = int(os.environ.get("HETERTRAIN_KILLS", "8"))
+KILLS = int(os.environ.get("SOAK_KILLS", "8"))
 pytestmark = [pytest.mark.slow, pytest.mark.broker]
 TASK = "hetertrain_lab.driving:DrivingTask"
 PARTS = ("cloud", "edge-1", "vehicle-01", "vehicle-02", "vehicle-03", "broker", "broker, forgetful")

@@ -23,8 +23,8 @@ from tests.support.processes.production import IMPROVING, Production
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
-SECONDS = float(os.environ.get("HETERTRAIN_ROADS_SECONDS", "30"))
-NUM_VEHICLES = int(os.environ.get("HETERTRAIN_ROADS_VEHICLES", "5"))
+SECONDS = float(os.environ.get("SOAK_ROADS_SECONDS", "30"))
+NUM_VEHICLES = int(os.environ.get("SOAK_ROADS_VEHICLES", "5"))
 SEED = int(os.environ.get("HETERTRAIN_SEED", "1"))
 CELLS = ("edge-0", "edge-1")
 FORMS = ("bundle", "encoded")

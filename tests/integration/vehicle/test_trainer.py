@@ -229,7 +229,7 @@ def test_a_trainer_does_not_know_its_agents_secrets(tmp_path: Path) -> None:
     flags += ["--broker-port", str(reserve_port())]
     agent = subprocess.Popen(
         [sys.executable, "-m", "hetertrain", "vehicle", *flags],
-        env=os.environ | secrets | {"HETERTRAIN_COLOUR": "green"},
+        env=os.environ | secrets | {"HETERTRAIN_SEED": "7"},
         stderr=subprocess.DEVNULL,
     )
     children = Path(f"/proc/{agent.pid}/task/{agent.pid}/children")
@@ -245,7 +245,7 @@ def test_a_trainer_does_not_know_its_agents_secrets(tmp_path: Path) -> None:
     try:
         wait_until(lambda: len(environments()) == 2, "the trainer and its resource tracker")
         for environment in environments():
-            assert b"HETERTRAIN_COLOUR=green" in environment
+            assert b"HETERTRAIN_SEED=7" in environment
             assert b"hunter2" not in environment
     finally:
         agent.terminate()

@@ -7,9 +7,9 @@ import pytest
 import hetertrain
 from hetertrain import _cli
 from hetertrain._data.live.table import read_signals
-from hetertrain_cloud.aggregator.service import AggregatorSettings
+from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.key_holder.settings import KeyHolderSettings
 from hetertrain_cloud.operator.jobs.job_requests import _read_options
-from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_core.base import config
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.base.setting_names import KEYS
@@ -69,39 +69,81 @@ def test_a_misspelt_rule_variable_stops_the_vehicle(
         vehicle(None)
 
 
-def test_other_unknown_names_are_warnings(
+@pytest.mark.parametrize(
+    "text",
+    [
+        "[vehicles]\nshare_classes = false",
+        "[vehicles]\nshare_verdicts = false",
+        "[common]\nno_sharing = true",
+        "[recorder]\nrate = 1",
+        "[aggregator]\nshare_class = false",
+        "[cloud]\nfollow_job_rules = false",
+        '[vehicle.labels]\nregion = "north"\nkey_holder_fingerprint = "ab"',
+        "[vehicle.megabytes_per_month]\ncellular = 500\ndisk_mib = 100",
+    ],
+)
+def test_every_name_that_a_vehicle_would_ignore_stops_it(text: str) -> None:
+    with pytest.raises(SettingsError):
+        vehicle(saved(text))
+    assert _cli.main(["config", "show", "vehicle", "--config", "file.toml"]) == 2
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "HETERTRAIN_VEHICLE_SHARE_CLASS",
+        "HETERTRAIN_AGGREGATOR_SHARE_CLASSES",
+        "HETERTRAIN_BROKER_PASWORD",
+        "HETERTRAIN_BROKER_SERVICE_PORT",
+        "HETER_TRAIN_VEHICLE_SHARE_CLASSES",
+        "HETERTRAN_SHARE_VERDICTS",
+        "hetertrain_vehicle_share_classes",
+    ],
+)
+def test_every_variable_that_a_vehicle_would_ignore_stops_it(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(name, "hunter2")
+    with pytest.raises(SettingsError, match=name) as error:
+        vehicle(None)
+    assert "hunter2" not in str(error.value)
+
+
+def test_a_vehicle_accepts_the_names_of_other_parts_and_of_kubernetes(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("HETERTRAIN_BROKER_PASWORD", "hunter2")
-    vehicle(saved('[common]\nstop_when = "a"\nbroker_hots = "b"\n[recorder]\nrate = 1\n'))
-    assert "did you mean broker_host?" in caplog.text
-    assert "did you mean HETERTRAIN_BROKER_PASSWORD?" in caplog.text
-    assert "unknown table [recorder]" in caplog.text
-    assert "stop_when" not in caplog.text
-    assert "hunter2" not in caplog.text
+    tables = KEYS | {"common": {"stop_when"}, "vehicle": {"labels.depot", "labels.job"}}
+    text = "".join(f"[{n}]\n" + "".join(f'{k} = "1"\n' for k in keys) for n, keys in tables.items())
+    for service in ("HETERTRAIN", "HETERTRAIN_BROKER", "HETERTRAIN_VEHICLE", "HETER_TRAIN_BROKER"):
+        for ending in ("SERVICE_HOST", "SERVICE_PORT", "SERVICE_PORT_MQTT_TLS", "PORT_53_UDP_ADDR"):
+            monkeypatch.setenv(f"{service}_{ending}", "1")
+        for ending in ("PORT", "PORT_8883_TCP"):
+            monkeypatch.setenv(f"{service}_{ending}", "tcp://192.0.2.1:8883")
+    for name in ("HETERTRAIN_TOKEN", "HETERTRAIN_CLOUD_HOSTS", "HETERTRAINER_HOME", "MY_SEED"):
+        monkeypatch.setenv(name, "1")
+
+    assert vehicle(saved(text)).broker_port == 1883
+    monkeypatch.setenv("HETERTRAIN_BROKER_PORT", "8884")
+    assert vehicle(saved(text)).broker_port == 8884
+    assert not caplog.text
+
+
+def test_an_unknown_name_stops_a_key_holder_and_is_a_warning_in_the_cloud(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    file = saved("[keyholder]\nmax_epsilon = 1\n")
+    with pytest.raises(SettingsError, match="keyholder"):
+        config.load(KeyHolderSettings, {}, file)
+    config.load(CloudSettings, {}, file)
+    assert "keyholder" in caplog.text
+    assert _cli.main(["config", "show", "--config", str(file)]) == 0
 
 
 def test_the_listed_names_are_those_of_the_settings_classes() -> None:
     classes = [each.settings() for each in _cli.installed_commands().values() if each.settings]
     found = {each.section: set(each.model_fields) for each in classes}
     assert found.pop("common") <= KEYS["vehicle"], "[common] has no keys of its own"
-    found["aggregator"] -= JobOptions.model_fields.keys() - KEYS["aggregator"]
     assert found == KEYS
-
-
-def test_only_the_aggregator_checks_its_names_so_a_job_option_needs_no_listing(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    names = [*JobOptions.model_fields, "unlisted_option"]
-    file = saved("[aggregator]\n" + "".join(f"{name} = 1\n" for name in names))
-    monkeypatch.setenv("HETERTRAIN_AGGREGATOR_UNLISTED_OPTION", "1")
-    vehicle(file)
-    assert "unknown" not in caplog.text
-
-    with pytest.raises(SettingsError, match="unknown key unlisted_option"):
-        config.given(AggregatorSettings, {}, file)
-    (warning,) = config.given(AggregatorSettings, {}, None).warnings
-    assert "unknown variable HETERTRAIN_AGGREGATOR_UNLISTED_OPTION" in warning
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """Eight connections whose owners are slow, and a broker that is killed and started again: nobody
 stalls, and no thread, file or memory is left behind.
 
-``HETERTRAIN_ENDURANCE_SECONDS`` says how long; ``script/soak`` asks for ten minutes.
+``SOAK_ENDURANCE_SECONDS`` says how long; ``script/soak`` asks for ten minutes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.support.machine.descriptors import open_files
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.waiting import wait_until
 
-SECONDS = float(os.environ.get("HETERTRAIN_ENDURANCE_SECONDS", "8"))
+SECONDS = float(os.environ.get("SOAK_ENDURANCE_SECONDS", "8"))
 pytestmark = pytest.mark.broker
 NUM_CONNECTIONS = 8
 FRAME_BYTES = 20_000
