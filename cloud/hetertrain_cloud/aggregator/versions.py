@@ -19,6 +19,8 @@ from hetertrain_cloud.aggregator.code_change import CodeChange
 from hetertrain_cloud.aggregator.run_id import later_run_id
 from hetertrain_cloud.evaluation.files import EvaluatedModel, ModelFiles
 from hetertrain_cloud.store import history
+from hetertrain_cloud.store.ancestry import COPIES_NOTE, Ancestry, read_ancestry
+from hetertrain_cloud.store.best_again import choose_again
 from hetertrain_cloud.store.checkpoints import (
     BEST,
     EVALUATED,
@@ -35,6 +37,7 @@ from hetertrain_cloud.store.checkpoints import (
 from hetertrain_cloud.store.erasure import new_alias
 from hetertrain_cloud.store.new_version import NewVersion
 from hetertrain_cloud.store.records.code_record import JobCode
+from hetertrain_cloud.store.records.comparison_record import COMPARISON_NOTE, parse_comparison
 from hetertrain_cloud.store.records.mismatch_record import MISMATCH_NOTE, Mismatch
 from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, read_rollbacks, write_rollbacks
 from hetertrain_core.base.errors import StoreError
@@ -88,6 +91,8 @@ class JobVersions:
         """The newest version before this start."""
         self.is_restored = (directory / history.RESTORED_FILE).exists()
         self._is_new = False
+        self.ancestry = replace(read_ancestry(self.history), pending=None)
+        """Tells which versions are discarded."""
         self.rollback: Checkpoint | None = None
         """During recovery: the older version that the job goes on from."""
         self._undoes_harm = False
@@ -183,7 +188,10 @@ class JobVersions:
                 version_before=self.noted_version,
             )
         version = max(found.version, self.noted_version) + 1
-        older = self._ordered_rollback() or self._own_rollback() or self._verified
+        ordered = self._ordered_rollback() or self._own_rollback()
+        older = ordered or self._verified
+        self.ancestry = replace(self.ancestry, pending=ordered.version if ordered else None)
+        self._replace_discarded_best()
         if self._verified is not None:
             version = max(version, self._newest_known() + 1)
         if self.change.is_due:
@@ -193,7 +201,24 @@ class JobVersions:
         if older is None:
             return found, self.new_run_id(run_id) if is_damaged or self.is_restored else run_id
         self.rollback = older
+        # A repair or a change of code may also go back a little, but rejects no training.
+        copies = {version: ordered.version if ordered else version - 1 - bool(self._best)}
+        if self._best is not None:
+            copies[version - 1] = self._best.version
+        self.ancestry = Ancestry({**self.ancestry.copies, **copies})
         return Checkpoint(version, older.vector, older.integers), self.new_run_id(run_id)
+
+    def _replace_discarded_best(self) -> None:
+        """Choose the best version among the surviving ones, if the marked one is discarded."""
+        files, ancestry = self.files, self.ancestry
+        if files.best is None or not ancestry.is_discarded(files.best):
+            return
+        best = choose_again(
+            self.history, self.history.headline(), ancestry.surviving(files.versions)
+        )
+        if best is None or not files.mark_best(best):
+            with store_errors(f"write in {self.directory}"):
+                files.clear_best()
 
     def _ordered_rollback(self) -> Checkpoint | None:
         """Return the model of a rollback, unless the job's present code cannot train it."""
@@ -239,6 +264,7 @@ class JobVersions:
         if self.change.is_due:
             self._note_change(model)
         self._end_own_rollback(model.version)
+        self._note_ancestry()
         self.store.commit(0.0)
         with store_errors(f"write in {self.directory}"):
             if self.rollback is not None or self.is_restored:
@@ -261,6 +287,14 @@ class JobVersions:
         self._log.info(
             "job_began" if self._is_new else "aggregator_recovered", version=model.version
         )
+
+    def _note_ancestry(self) -> None:
+        """Store the copies, and forget a comparison whose best version is discarded."""
+        if (note := self.ancestry.to_note()) != self.store.noted(COPIES_NOTE):
+            self.store.note(COPIES_NOTE, note)
+        compared = parse_comparison(self.store.noted(COMPARISON_NOTE))
+        if compared is not None and self.ancestry.is_discarded(compared.best):
+            self.store.note(COMPARISON_NOTE, "")
 
     def _note_change(self, newest: Model) -> None:
         """Make the best model the version before ``newest``, and note their code."""

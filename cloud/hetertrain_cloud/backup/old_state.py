@@ -19,6 +19,7 @@ from cryptography import x509
 from sqlalchemy import Connection, TableClause, column, inspect, select, table
 from sqlalchemy.exc import SQLAlchemyError
 
+from hetertrain_cloud.backup.job_rollbacks import later_rollbacks, target_among
 from hetertrain_cloud.backup.places import has_file
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import Database
@@ -94,7 +95,11 @@ def read_old_state(
         with closing(_open(settings, place, scratch)) as database, database.read() as transaction:
             old = transaction.connection()
             _check_continues(old, backup)
-            return {model: _rows(old, model) for model in (*_ACCESS, Release, Job)}
+            state = {model: _rows(old, model) for model in (*_ACCESS, Release, Job)}
+            rollbacks = later_rollbacks(old, backup)
+            for name, job in state[Job].items():
+                job["rollbacks"] = rollbacks.get(name, [])
+            return state
     except (OSError, ValueError, StoreError, SQLAlchemyError) as error:
         if _is_disk_failure(error):
             with store_errors("read the old state"):
@@ -189,7 +194,9 @@ def carry_over(change: Change, old: OldState, versions: Mapping[str, int]) -> Js
 
 
 def _job(job: Json, old: Json | None, newest: int) -> Json:
-    """Return a job with its exclusions. It does not run if it, or its code, was withdrawn."""
+    """Return a job with its exclusions and rollbacks. It does not run if it, or its code, was
+    withdrawn.
+    """
     if old is None or old["created_at"] != job["created_at"]:
         return job | {"wanted": "stopped"}
     codes = [
@@ -201,6 +208,8 @@ def _job(job: Json, old: Json | None, newest: int) -> Json:
         node: sound and min(sound, newest) for node, sound in old["excluded"].items()
     }
     taken = {"excluded": excluded, "included": old.get("included")}
+    if (target := target_among(old["rollbacks"], newest)) is not None:
+        taken["rollback_to"] = target
     return job | taken | ({"wanted": wanted} if wanted != "running" else {})
 
 

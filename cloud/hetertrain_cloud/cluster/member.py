@@ -261,10 +261,10 @@ class ClusterMember:
         )
 
     def _roll_back(self, job: str, version: int) -> None:
-        directory, failure = self._directory / job, ""
+        directory, failure, newest = self._directory / job, "", 0
         try:
             with own_directory(directory):
-                order_rollback(directory, version, BucketStore(self._objects, job))
+                newest = order_rollback(directory, version, BucketStore(self._objects, job))
         except (ProblemError, DamagedObjectError) as error:  # Any other may pass.
             failure = str(error)
             self._log.error("rollback_failed", job=job, error=failure)
@@ -272,7 +272,7 @@ class ClusterMember:
             transaction.get(Job, job, with_for_update=True)
             if transaction.get_one(JobPlacement, job).claim in read_mark(directory):
                 change = Change(transaction, "supervisor", self._objects.now())
-                rules.end_rollback(change, job, version, failure)
+                rules.end_rollback(change, job, version, failure, newest)
 
     def _perform(self, job: str, work: _BackgroundTask, do: Callable[[], None]) -> None:
         try:

@@ -155,6 +155,7 @@ def version_row(version: VersionShown) -> Row:
         "model available": version.is_kept,
         "kept": version.is_promoted,
         "best": version.is_best,
+        "discarded?": version.is_discarded or None,
     }
 
 

@@ -66,6 +66,9 @@ class VersionShown(Body):
     is_best: bool = Field(
         description="it has the best headline metric of those whose model is saved"
     )
+    is_discarded: bool = Field(
+        False, description="it has training that a rollback has undone, so only its number names it"
+    )
     privacy: PrivacyShown | None = Field(None, description="null: the job is not private")
 
 

@@ -404,15 +404,15 @@ class Supervisor:
 
     def _roll_back(self, job: Job) -> None:
         assert job.rollback_to is not None, "it was ordered"
-        failure = ""
+        failure, newest = "", 0
         try:
-            order_rollback(self._settings.jobs_directory / job.name, job.rollback_to)
+            newest = order_rollback(self._settings.jobs_directory / job.name, job.rollback_to)
         except HetertrainError as error:
             failure = str(error)
             self._log.error("rollback_failed", job=job.name, error=failure)
         with self._database.begin() as transaction:
             change = Change(transaction, "supervisor", utc_now())
-            end_rollback(change, job.name, job.rollback_to, failure)
+            end_rollback(change, job.name, job.rollback_to, failure, newest)
 
     def _note(self, job: Job, state: str, reason: str, restarts: int | None = None) -> None:
         """Write down a job's state, if it has changed."""

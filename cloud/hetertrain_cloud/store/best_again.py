@@ -1,4 +1,6 @@
-"""Chooses a job's best version from its stored results, once its headline has changed."""
+"""Chooses a job's best version from its stored results, once its headline has changed, or a
+rollback has discarded the best one.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +11,14 @@ from hetertrain_cloud.store.records.code_record import code_at, is_untrained
 from hetertrain_core.evaluation.evaluation import Headline, Result, is_better
 
 
-def choose_again(history: JobHistory, headline: Headline, kept: Iterable[int]) -> int | None:
+def choose_again(history: JobHistory, headline: Headline | None, kept: Iterable[int]) -> int | None:
     """Return the best of the versions whose evaluated models are ``kept``, by the job's own rule.
 
     Returns:
-        None if no trained version of the present code has been evaluated, or none has a value.
+        None if the job has no headline, or no trained version of the present code has a value.
     """
+    if headline is None:
+        return None
     first = code_at(history).first_version
     evaluated = {v: found for v in sorted(set(kept)) if v >= first and (found := _of(history, v))}
     untrained = {version for version in evaluated if is_untrained(history, version)}

@@ -38,6 +38,7 @@ from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.publisher_tables import ListOfPublishers
 from hetertrain_cloud.control.db.tables import Job, Node, Release, User, number_after
+from hetertrain_cloud.control.jobs.jobs import end_rollback, roll_back
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.operations.forgetting import forget
 from hetertrain_cloud.control.releases import releases
@@ -300,6 +301,29 @@ def add_release(bench, number):
         release = releases.create(change, wanted, number, Origin())
         release.state = Phase.COMPLETE
     return release.name
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("targets", "failure", "repeated"),
+    [
+        ((0, 20), "", 0),
+        ((10, 0), "the disk is full", 10),
+        ((20,), "", None),
+    ],
+)
+def test_training_that_was_discarded_after_the_backup_stays_discarded(
+    site, source, targets, failure, repeated
+):
+    with opened(source) as bench:
+        content = backup_of(source)
+        for version in targets:
+            with bench.plane.change("test") as change:
+                roll_back(change, "fleet", version)
+                end_rollback(change, "fleet", version, failure * (version == targets[-1]))
+
+    with opened(put_back(site(), content, old=source)) as bench:
+        assert bench.plane.database.find(Job, "fleet").rollback_to == repeated
 
 
 @pytest.mark.slow

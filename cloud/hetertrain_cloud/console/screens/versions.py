@@ -72,6 +72,8 @@ def kept(version: VersionShown, unsaved: EvaluationShown | None = None) -> dict[
     """
     back = version.rolled_back_to
     note = "" if back is None else f"rolled back to {back:,}"
+    if version.is_discarded:
+        return {"text": "discarded", "tone": "warning", "note": "model kept" * version.is_kept}
     if version.is_best and unsaved is not None and unsaved.version > version.version:
         return {"text": "best saved", "tone": "good", "note": f"{unsaved.version:,} is being saved"}
     if version.is_best:

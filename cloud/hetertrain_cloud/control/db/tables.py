@@ -414,6 +414,9 @@ class Job(Table):
     wanted: Mapped[str] = mapped_column(String(16))
     rollback_to: Mapped[int | None] = mapped_column(BigInteger)
     """An order to the supervisor: go on from this version; carried out when the job is to run."""
+    last_rollback: Mapped[list[int] | None] = mapped_column(JSON(none_as_null=True))
+    """The target of the last rollback that went to the aggregator or came from it, and the job's
+    newest version at that time. The rollback is carried out once there is a newer version."""
     rollback_failure: Mapped[str] = mapped_column(Text, default="")
     """Why the newest rollback failed; empty: it did not, or another order came since."""
     promoted: Mapped[list[int]] = mapped_column(JSON)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from sqlalchemy import select
 
 from hetertrain_cloud.control.db.tables import Job, Node
+from hetertrain_cloud.control.jobs.discarded import ancestry_of
 from hetertrain_cloud.control.jobs.models import kept
 from hetertrain_cloud.control.releases.released_versions import rolled_back_versions
 from hetertrain_cloud.control.stores import Stores
@@ -58,6 +59,7 @@ def outliers(stores: Stores, job: Job) -> list[Outlier]:
         gone = {*transaction.scalars(query), *(job.excluded or ()), *(job.included or ())}
     start = model_start(stores.history(job.name))
     versions = {each for each in kept(stores.models(job.name)) if each >= start}
+    versions = ancestry_of(stores, job).surviving(versions)
     versions -= rolled_back_versions(stores.database, job)
     rollbacks = read_rollbacks(notes.get(ROLLBACKS_NOTE))
     caused = {node: each for each in rollbacks if each.version for node in each.nodes}

@@ -16,6 +16,7 @@ from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import ForgottenNode, Job, Node
+from hetertrain_cloud.control.jobs.discarded import ancestry_of
 from hetertrain_cloud.control.jobs.jobs import keep_version
 from hetertrain_cloud.control.jobs.models import kept, model_file
 from hetertrain_cloud.control.nodes.enrolment import CERTIFICATE_LIFETIME
@@ -79,7 +80,8 @@ def _store(
 def sound_version(stores: Stores, job: str, node: str) -> int | None:
     """Return the newest kept version that a vehicle has not harmed: from before it began to differ,
     if it was seen to agree once, else from before its first update. Only the job's present model
-    counts. None: no version of it has the vehicle's work, or none from before is kept.
+    counts, without discarded training. None: no version of it has the vehicle's work, or none from
+    before is kept.
     """
     history = stores.history(job)
     start = model_start(history)
@@ -87,7 +89,9 @@ def sound_version(stores: Stores, job: str, node: str) -> int | None:
         return None
     suspect = read_suspects(history.notes([SUSPECTS_NOTE]).get(SUSPECTS_NOTE)).get(node)
     last = max(first - 1, (suspect and suspect.sound_version) or 0)
-    return max((each for each in kept(stores.models(job)) if start <= each <= last), default=None)
+    ancestry = ancestry_of(stores, stores.database.find(Job, job))
+    surviving = ancestry.surviving(kept(stores.models(job)))
+    return max((each for each in surviving if start <= each <= last), default=None)
 
 
 def exclusions_of(transaction: Transaction, job: Job) -> Exclusions:

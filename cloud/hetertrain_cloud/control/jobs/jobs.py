@@ -244,9 +244,13 @@ def roll_back(change: Change, name: str, version: int) -> Job:
     return job
 
 
-def end_rollback(change: Change, name: str, version: int, failure: str) -> None:
-    """Note that a rollback was carried out, or why it was not."""
+def end_rollback(change: Change, name: str, version: int, failure: str, newest: int = 0) -> None:
+    """Note that a rollback was passed on to the aggregator of a job whose newest version is
+    ``newest``, or why it was not.
+    """
     job = change.find(Job, name)
+    if not failure:
+        job.last_rollback = [version, newest]
     # Another order may have come meanwhile: it stands.
     if job.rollback_to == version:
         job.rollback_to = None

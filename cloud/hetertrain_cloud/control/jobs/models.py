@@ -8,6 +8,7 @@ import json
 import shutil
 import threading
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -26,6 +27,7 @@ from hetertrain_cloud.store.checkpoints import (
     versions_in,
 )
 from hetertrain_cloud.store.file_store import FileStore, FolderStore
+from hetertrain_cloud.store.history import HistoryError, JobHistory, noted_newest
 from hetertrain_core.base.errors import StoreError
 from hetertrain_core.storage.upgrade.formats import MODEL_FORMATS
 
@@ -99,9 +101,12 @@ def _is_same(source: Path, target: Path) -> bool:
         return False
 
 
-def order_rollback(directory: Path, version: int, models: FileStore | None = None) -> None:
+def order_rollback(directory: Path, version: int, models: FileStore | None = None) -> int:
     """Let the aggregator of the job in a directory continue from a version when it next starts.
     ``models``: where to find it, if not there.
+
+    Returns:
+        The job's newest version so far.
 
     Raises:
         ProblemError: 404, the version is not kept.
@@ -112,6 +117,9 @@ def order_rollback(directory: Path, version: int, models: FileStore | None = Non
     with own.draft(ROLLBACK_FILE) as draft:
         _export(source, draft)
         own.put(ROLLBACK_FILE, draft)
+    with suppress(HistoryError):  # The aggregator repairs it.
+        return JobHistory(directory).newest() or 0
+    return noted_newest(directory)[1]
 
 
 def _find(store: FileStore, folders: Iterable[str], version: int) -> Path:

@@ -237,7 +237,7 @@ def _shown(plane: ControlPlane, stores: Stores, job: Job, *, is_listed: bool) ->
 
 
 def _unsaved_best(
-    history: JobHistory, headline: Headline | None, top: int | None
+    history: JobResults, headline: Headline | None, top: int | None
 ) -> EvaluationRecord | None:
     """Return the cloud's evaluation of a version that has won, but whose model is not on disk yet.
 
@@ -257,9 +257,10 @@ def _unsaved_best(
     saved = history.evaluations([top], "cloud").get(top)
     if not records or saved is None or (leading := max(scores(records[0]))) <= scores(saved)[0]:
         return None
+    is_discarded = history.ancestry.is_discarded
     for record in history.newest_evaluations("cloud", UNSAVED_VERSIONS):
         own, rival = scores(record)
-        if record.version > top and own == leading > rival:
+        if record.version > top and own == leading > rival and not is_discarded(record.version):
             return record
     return None
 

@@ -59,7 +59,7 @@ def page(
     records = history.evaluations(row["version"] for row in items)
     costs = history.costs(row["version"] for row in items)
     task = partial(_task, job, code_records(history))
-    shown = (_version(job, row, having, top, records, costs) | task(row) for row in items)
+    shown = (_version(job, history, row, having, top, records, costs) | task(row) for row in items)
     return Page(items=list(map(VersionShown.model_validate, shown)), next_cursor=next_cursor)
 
 
@@ -71,7 +71,7 @@ def details(stores: Stores, name: str, version: int) -> VersionWithContributions
     if row is None:
         raise not_found("version", version)
     records, costs = history.evaluations([version]), history.costs([version])
-    shown = _version(job, row, kept(models), history.best(), records, costs)
+    shown = _version(job, history, row, kept(models), history.best(), records, costs)
     shown |= _task(job, code_records(history), row)
     shown["coverage"], _ = coverage_of(stores, job, version)
     total = sum(weight for *_, weight in row["contributions"])
@@ -143,6 +143,7 @@ def _task(job: Job, codes: list[CodeRecord], row: dict[str, Any]) -> dict[str, s
 
 def _version(
     job: Job,
+    history: JobResults,
     row: dict[str, Any],
     having: set[int],
     top: int | None,
@@ -162,6 +163,7 @@ def _version(
         "is_kept": row["version"] in having,
         "is_promoted": row["version"] in job.promoted,
         "is_best": row["version"] == top,
+        "is_discarded": history.ancestry.is_discarded(row["version"]),
         "privacy": None if cost is None else asdict(cost),
     }
 

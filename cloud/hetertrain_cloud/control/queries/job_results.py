@@ -14,13 +14,15 @@ from typing import Any
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.query_tables import QueryRow
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.jobs.discarded import ancestry_of, surviving_best
 from hetertrain_cloud.control.jobs.headline import JobHeadline, job_headline
-from hetertrain_cloud.control.jobs.models import best, evaluated
+from hetertrain_cloud.control.jobs.models import evaluated
 from hetertrain_cloud.control.queries.evaluations import EvaluatedJob, NewEvaluation
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.decisions import private_estimates as estimates
 from hetertrain_cloud.decisions.private_estimates import MetricFigures, expected_metric
 from hetertrain_cloud.key_holder.key_holders import KeyHolders
+from hetertrain_cloud.store.ancestry import Ancestry
 from hetertrain_cloud.store.best_again import choose_again
 from hetertrain_cloud.store.history import ALL, JobHistory
 from hetertrain_cloud.store.records.code_record import code_at
@@ -138,27 +140,33 @@ class JobResults(JobHistory):
         """The name of the headline metric if its direction is unknown, or else an empty text."""
         return self._headline.undirected
 
+    @cached_property
+    def ancestry(self) -> Ancestry:
+        """Tells which versions are discarded."""
+        return ancestry_of(self._stores, self._job)
+
     def best(self) -> int | None:
-        """Return the best version. Of private evaluations it is the newest version, unless an
-        older one is better beyond both intervals: else the noise would choose.
+        """Return the best version that is not discarded. Of private evaluations it is the newest
+        version, unless an older one is better beyond both intervals: else the noise would choose.
         """
         headline, models = self.headline(), self._stores.models(self._job.name)
         if self.undirected:
             return None
         if not self._headline.is_applied:  # The aggregator will choose the same when it starts.
-            return choose_again(self._history, headline, evaluated(models)) if headline else None
+            return choose_again(self._history, headline, self.ancestry.surviving(evaluated(models)))
         if not self._decides or headline is None:
-            return best(models)
+            return surviving_best(self._stores, self._job, self.ancestry)
         first = code_at(self._history).first_version  # Other code has other metrics.
         scores = {
             version: sorted(map(headline.score, (found.mean.low, found.mean.high)))
             for version, record in self._done.items()
             if version >= first
+            and not self.ancestry.is_discarded(version)
             and headline.name in record.summary.figures
             and (found := record.estimates[headline.name])
         }
         if not scores and first and (self.row(first) or {}).get("rolled_back_to") is not None:
-            return first
+            return None if self.ancestry.is_discarded(first) else first
         floor = max((least for least, _ in scores.values()), default=0.0)
         return max((v for v, (_, most) in scores.items() if most >= floor), default=None)
 
@@ -197,11 +205,13 @@ class JobResults(JobHistory):
         """Say which evaluation a release without a version must wait for; empty: none."""
         if self.subject is None or self._history.metrics(1):
             return ""
-        if self._open:
-            name, version = self._open[0].question, self._open[0].version
+        if found := next(
+            (e for e in self._open if not self.ancestry.is_discarded(e.version)), None
+        ):
+            name, version = found.question, found.version
             return (
                 f"the evaluation of version {version} is still open, with "
-                f"{self._open[0].summary.answered:,} of {self._open[0].needed:,} answers: "
+                f"{found.summary.answered:,} of {found.needed:,} answers: "
                 f"wait for it, or use the answers so far with hetertrain query close {name}"
             )
         is_next = self.subject.is_due and self._job.state == "completed" and self.newest()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.jobs.discarded import ancestry_of
 from hetertrain_cloud.control.jobs.headline import direction_remedy, why_no_best
 from hetertrain_cloud.control.jobs.models import kept
 from hetertrain_cloud.control.queries.job_results import JobResults
@@ -13,7 +14,8 @@ from hetertrain_cloud.schemas.fields import VersionName
 
 def version_number(stores: Stores, name: str, version: VersionName) -> int:
     """Return the number of a job's version. ``latest`` is the newest whose model is saved, so that
-    it names the same version for a look at its metrics as for a download.
+    it names the same version for a look at its metrics as for a download. Neither ``latest`` nor
+    ``best`` is ever a discarded version.
 
     Raises:
         ProblemError: 404, the job is unknown; 409, no version has that name yet.
@@ -23,7 +25,12 @@ def version_number(stores: Stores, name: str, version: VersionName) -> int:
     job = stores.database.find(Job, name)
     if version == "best":
         return best_version(name, JobResults(stores, job))
-    if not (saved := kept(stores.models(name))):
+    ancestry = ancestry_of(stores, job)
+    saved = ancestry.surviving(kept(stores.models(name)))
+    # The copy that an earlier rollback has made may have a higher number than the target.
+    if ancestry.pending is not None and ancestry.pending in saved:
+        return ancestry.pending
+    if not saved:
         raise conflict("nothing_saved", f"{name} has saved no version yet: start it first")
     return max(saved)
 
@@ -35,6 +42,9 @@ def best_version(name: str, history: JobResults) -> int:
         raise conflict("direction_unknown", text)
     if (version := history.best()) is None:
         other = f", or run hetertrain version evaluate {name}" * (history.subject is not None)
-        text = f"{name} has no best version: name one by its number or as latest{other}"
+        since = " that survives its rollback" * any(
+            history.ancestry.is_discarded(row["version"]) for row in history.metrics(1)
+        )
+        text = f"{name} has no best version{since}: name one by its number or as latest{other}"
         raise conflict("nothing_measured", text)
     return version

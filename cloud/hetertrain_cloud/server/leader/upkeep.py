@@ -15,6 +15,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from hetertrain_cloud.control.broker.acl_access import AclAccess
 from hetertrain_cloud.control.db.room import Priority
+from hetertrain_cloud.control.jobs.discarded import audit_own_rollbacks
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.replicas.leadership import NotLeaderError
 from hetertrain_cloud.control.settings import CloudSettings
@@ -143,6 +144,7 @@ class Reconciler:
             attempt(plane.save_events, Priority.BOOKKEEPING)
             attempt(self._rollouts.advance)
             attempt(self._yielding.review, Priority.BOOKKEEPING)
+            attempt(lambda: audit_own_rollbacks(plane.stores), Priority.BOOKKEEPING)
             attempt(self._review_depots)
             attempt(self._review_inventories, Priority.BOOKKEEPING)
         attempt(self._forget_missed)

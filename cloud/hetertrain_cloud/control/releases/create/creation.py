@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from sqlalchemy import select
 
@@ -71,6 +71,8 @@ def create(
     warnings = _check_not_rolled_back(
         stores, job, version, digest, is_default=wanted.version is None
     )
+    if history.ancestry.is_discarded(version):
+        warnings.append(f"version {version} has training that a rollback of the job has discarded")
     evidence = evidence_for(stores, job, version, digest, is_waived=wanted.without_metrics)
     coverage, _ = coverage_of(stores, job, version)
     if wanted.if_better is not None:
@@ -167,7 +169,8 @@ def _origin(history: JobResults, version: int) -> Origin:
     if row is None:
         raise not_found("version", version)
     rows = history.after(max(0, version - VERSIONS_COUNTED), min(version, VERSIONS_COUNTED))
-    shares = rules.contributors(rows)
+    own = replace(history.ancestry, pending=version)  # It discards all but this one's ancestors.
+    shares = rules.contributors(each for each in rows if not own.is_discarded(each["version"]))
     cost = history.costs([version]).get(version)
     return Origin(
         privacy=asdict(cost) if cost else None,

@@ -20,7 +20,7 @@ def test_every_route_with_a_version_takes_its_names(bench, client):
     paths = {p: each for p, each in bench.app.openapi()["paths"].items() if "{version}" in p}
     assert len(paths) > 8
 
-    for name, number in (("best", 3), ("latest", 7)):
+    for name, number in (("latest", 7), ("best", 3)):  # A rollback to 3 discards 7.
         assert client.get(f"{PATH}/{name}").json()["version"] == number
         for path, method in ((p, m) for p, methods in paths.items() for m in methods):
             by_name, by_number = (

@@ -233,6 +233,20 @@ def test_an_older_version_is_the_best_only_beyond_both_intervals(fleet):
 
 
 @pytest.mark.slow
+def test_a_discarded_version_is_not_the_best_and_its_open_evaluation_is_not_awaited(fleet):
+    fleet.train({}, state="running")
+    for version, value in ((1, 1.0), (2, 0.1)):
+        fleet.values = lambda *_, value=value: value
+        fleet.evaluate(version)
+        fleet.run()
+    assert (fleet.job()["best"], fleet.evaluate(3).status_code) == (2, 201)
+
+    fleet.store(rollback_to=1)
+
+    assert fleet.job()["best"] == fleet.release().json()["version"] == 1
+
+
+@pytest.mark.slow
 def test_a_groups_result_is_not_the_versions_metric(fleet):
     fleet.train({}, state="running")
     assert fleet.evaluate(labels={"region": "south"}).json()["sampled"] == 3
