@@ -68,7 +68,7 @@ def store(path, entries):
             kind = "job" if action.startswith("job") else "token"
             values = json.dumps(before if action == "job_changed" else None), json.dumps(after)
             database.execute(
-                "INSERT INTO audit_entry VALUES (?, '2027-01-09', 'anna', ?, ?, 'fleet', ?, ?, ?, ?)",
+                "INSERT INTO audit_entry VALUES (?, '2027-01-09', '', ?, ?, 'fleet', ?, ?, ?, ?)",
                 (number, action, kind, *values, str(number), str(number)),
             )
             if "specification" in after:

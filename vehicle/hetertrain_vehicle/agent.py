@@ -29,6 +29,7 @@ from hetertrain_vehicle.driver.interface import Driver
 from hetertrain_vehicle.link.link import Linked
 from hetertrain_vehicle.own_entries import private_entries
 from hetertrain_vehicle.private.kind import note_privacy, works_privately
+from hetertrain_vehicle.recording.first_days import FIRST_DAYS
 from hetertrain_vehicle.releases.assignment import JobChoice
 from hetertrain_vehicle.running_settings import publish_settings
 from hetertrain_vehicle.settings import VehicleSettings
@@ -214,8 +215,10 @@ class Agent:
         self._check_at = max(self._check_at, self._host.monotonic() + CHECK_SECONDS / 2)
 
     def _permit(self, refusal: str, now: float) -> None:
-        """Also wait for the job's recordings. In a private job that must not show."""
+        """Also wait for the job's recordings. A private job waits for a fixed time instead."""
         settings = self._context.settings
+        if self._parts.recording.is_in_first_days(settings.job):
+            refusal = FIRST_DAYS
         lacks_data = settings.task is not None and self._parts.recording.lacks_data(settings.job)
         self._trainer.lacks_data = lacks_data
         self._driver.permit(refusal or (AWAITED if lacks_data and not self.is_private else ""), now)

@@ -165,10 +165,13 @@ class AggregatorService:
         settings: AggregatorSettings,
         fence: Callable[[Path], Fence] | None = None,
         frozen: Collection[str] | None = None,
+        opens_at: float = 0.0,
     ) -> None:
         """``fence`` takes the lease for the job's folder, where other machines may run the job.
         ``frozen`` names the tensors that get no noise; None: the task or the initial model does.
+        A private job invites no vehicle before ``opens_at``, in seconds since 1970.
         """
+        self._opens_at = opens_at
         topics.check_name("job", settings.job)
         self._owner = own_directory(settings.directory)
         close_folder(settings.directory)
@@ -260,6 +263,7 @@ class AggregatorService:
             key_holder=key_holders.reach(privacy.key_holder),
             caller=self._caller,
             instance=settings.plan_instance,
+            opens_at=self._opens_at,
             seed=secrets.randbits(128),
             parked=assembly.parked,
             **assembly.arguments(),

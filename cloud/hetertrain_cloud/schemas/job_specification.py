@@ -147,6 +147,11 @@ class JobSpecification(JobOptions):
             raise ValueError(
                 "give a task or a package, or an initial_model for your own training loops"
             )
+        if self.privacy is None and self.record is not None and self.record.wait_days:
+            raise ValueError(
+                "record.wait_days needs [privacy]: in a plain job, each vehicle waits until it has "
+                "recorded enough"
+            )
         is_packaged = self.package is not None or self.task is None
         if self.privacy is not None and is_packaged and self.stop_when is not None:
             raise ValueError(

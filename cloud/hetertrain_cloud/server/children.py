@@ -38,7 +38,8 @@ def run_aggregator(settings: dict[str, Any]) -> str:
     """Run a job's aggregator; return why the job is complete, if it is. With a shared store,
     ``cloud`` among the settings has the supervisor's. ``examined`` has those and the specification
     of a private job whose task does not run in the aggregator. Unless it ``trains``, it only
-    carries the job's models over to new code, and writes the final model.
+    carries the job's models over to new code, and writes the final model. ``opens_at`` is as for
+    ``AggregatorService``.
     """
     cloud, fence = settings.pop("cloud", None), None
     with large_imports():
@@ -51,11 +52,11 @@ def run_aggregator(settings: dict[str, Any]) -> str:
 
             fence = partial(open_fence, cloud)
 
-    trains = settings.pop("trains", True)
+    trains, opens_at = settings.pop("trains", True), settings.pop("opens_at", 0.0)
     examined, frozen = settings.pop("examined", None), None
     if examined is not None:
         frozen = frozen_tensors(settings["job"], settings["initial_model"], *examined)
-    service = AggregatorService(AggregatorSettings(**settings), fence, frozen)
+    service = AggregatorService(AggregatorSettings(**settings), fence, frozen, opens_at)
     if trains:
         service.run()
     else:

@@ -30,6 +30,7 @@ from hetertrain_cloud.control.broker.access import AGGREGATOR
 from hetertrain_cloud.control.bucket.opening import check_store, open_objects
 from hetertrain_cloud.control.bucket.placement import is_to_run
 from hetertrain_cloud.control.db.audit import Change
+from hetertrain_cloud.control.db.declaration import record_of
 from hetertrain_cloud.control.db.readiness import DatabaseProbe
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.jobs import (
@@ -372,6 +373,8 @@ class Supervisor:
             options["own_key_holder_state"] = settings.key_holders.state_directory
             # A restore and a move keep it, and a job that is created again has another.
             options["plan_instance"] = f"{job.created_at.timestamp():.6f}"
+            if (record := record_of(job)) is not None and record.wait_seconds:
+                options["opens_at"] = job.created_at.timestamp() + record.wait_seconds
             if options["task"] is None:
                 options["examined"] = settings, specification
         same = ("broker_host", "broker_port", "broker_websocket_path")
@@ -451,7 +454,7 @@ def _restarting(settings: Any) -> list[Any]:
     """Return the values of the options whose change restarts an aggregator."""
     # The number stands for all options of ``Applies.CODE``.
     names = ("trains", "code_number", *names_of(JobSpecification, Applies.RESTART))
-    return [settings[name] for name in names]
+    return [*(settings[name] for name in names), settings.get("opens_at")]
 
 
 def _child(job: str) -> str:

@@ -30,6 +30,10 @@ class Host:
         """Wait without taking events."""
         time.sleep(seconds)
 
+    def wall_seconds(self) -> float:
+        """Return the time in seconds since 1970."""
+        return time.time()
+
     def local_now(self) -> datetime:
         """Return the owner's date and time of day."""
         return local_now()

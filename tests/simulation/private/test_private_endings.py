@@ -64,3 +64,20 @@ def test_stop_when_ends_the_plan(tmp_path):
     world.finish()
     assert world.cloud.outcome == "the target r2 >= 0.9 was met: r2 is 0.95"
     assert_ended(world)
+
+
+def test_a_job_spends_neither_budget_nor_time_while_its_vehicles_record(tmp_path):
+    world = World(tmp_path, {"deadline_days": 1}, epsilon=4)
+    world.fleet.cloud.opens_at = world.fleet.wall_milliseconds() / 1000 + 72 * HOUR
+    cars = world.start().online(5)
+    world.run(10)
+    world.skip(48 * HOUR)
+    world.stop()
+    world.start().run(60)
+
+    assert (sum(car.spent for car in cars), world.version) == (0, 0)
+    assert (world.waiting[0], world.cloud.outcome) == ("recording", "")
+
+    world.skip(24 * HOUR)
+    world.finish()
+    assert (world.version, world.cloud.batches.num_blank) == (3, 0)

@@ -45,7 +45,7 @@ class Process:
 class Supervised:
     """A supervisor with one running job, and the aggregators that it has started."""
 
-    def __init__(self, directory, monkeypatch):
+    def __init__(self, directory, monkeypatch, **options):
         self.settings = settings = CloudSettings(state_directory=directory)
         self.supervisor, self.started = Supervisor(settings), []
         monkeypatch.setattr("hetertrain_cloud.server.supervisor.Function", self._start)
@@ -53,7 +53,8 @@ class Supervised:
         self.database.migrate()
         with self.database.begin() as transaction:
             change = Change(transaction, "operator", utc_now())
-            jobs.create(change, jobs.NewJob(name="a", specification=JobSpecification(task=TASK)))
+            wanted = JobSpecification(task=TASK, **options)
+            jobs.create(change, jobs.NewJob(name="a", specification=wanted))
             jobs.order(change, "a", "start")
         self.poll()
 

@@ -19,7 +19,9 @@ class Evaluator:
     def __init__(self, settings, fetch, measure):
         self.settings, self.fetch, self.measure = settings, fetch, measure
         self.downloads = Downloads(settings.directory / "files", silent_logger())
-        self.evaluations = QueryEvaluations(settings, self.downloads)
+        self.new_jobs = set()
+        """The jobs for which the vehicle has not recorded long enough."""
+        self.evaluations = QueryEvaluations(settings, self.downloads, self.new_jobs.__contains__)
         self.started, self.fetched, self.now, self.may_train = [], [], 0.0, True
         keys = settings.signer(), settings.verifier()
         self.questions = Queries(

@@ -207,6 +207,9 @@ class Run(Host):
     def monotonic(self) -> float:
         return self.now
 
+    def wall_seconds(self) -> float:
+        return self.now
+
     def local_now(self) -> datetime:
         return NOON + timedelta(seconds=self.now)
 

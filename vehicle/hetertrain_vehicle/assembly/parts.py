@@ -41,7 +41,7 @@ class Parts:
             Releases(settings, context.downloads, context.run_on_disk, log),
             OwnInventory(settings.node, is_shared=takes_code and not context.is_private),
             self.signals,
-            Respondent(context, link),
+            Respondent(context, link, self.recording),
             Fetcher(context, link, self._want_files, self.job),
         )
         self.all: list[Part] = [part for part in parts if part is not None]

@@ -10,20 +10,23 @@ from hetertrain_vehicle.link.link import VehicleLink
 from hetertrain_vehicle.part import Frames, Part, WantedFile
 from hetertrain_vehicle.queries.evaluations import QueryEvaluations
 from hetertrain_vehicle.queries.queries import Answered, AnsweringProcess, Queries
+from hetertrain_vehicle.recording.orders import RecordOrders
 from hetertrain_vehicle.rules.permission import Permission
 
 
 class Respondent(Part):
     """Answers the cloud's queries and private evaluations."""
 
-    def __init__(self, context: AgentContext, link: VehicleLink) -> None:
-        self._context, self._link = context, link
+    def __init__(self, context: AgentContext, link: VehicleLink, recording: RecordOrders) -> None:
+        self._context, self._link, self._recording = context, link, recording
         self._process = AnsweringProcess(context.settings, context.mailbox.put)
 
     def attach(self, uplink: Uplink) -> None:
         """Verify and sign with the uplink's keys from now on."""
         context, keys = self._context, (uplink.sign, uplink.check)
-        self._evaluations = QueryEvaluations(context.owner_settings, context.downloads)
+        self._evaluations = QueryEvaluations(
+            context.owner_settings, context.downloads, self._recording.is_in_first_days
+        )
         self._queries = Queries(
             context.settings, self._process.start, keys, context.log, self._evaluations
         )

@@ -8,6 +8,7 @@ import json
 import os
 import shutil
 import sys
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -53,9 +54,13 @@ class _Held:
 class QueryEvaluations:
     """The agent's thread owns it."""
 
-    def __init__(self, settings: VehicleSettings, downloads: Downloads) -> None:
-        """``settings`` are the owner's, without the job and task of an assignment."""
-        self._settings, self._downloads = settings, downloads
+    def __init__(
+        self, settings: VehicleSettings, downloads: Downloads, waits_for: Callable[[str], bool]
+    ) -> None:
+        """``settings`` are the owner's, without the job and task of an assignment. ``waits_for``
+        tells by a job's name whether the vehicle must still record before it spends budget on it.
+        """
+        self._settings, self._downloads, self._waits_for = settings, downloads, waits_for
         self._folder = settings.directory.absolute() / FOLDER
         self._held: dict[Question, _Held] = {}
         self._tidy()
@@ -110,6 +115,8 @@ class QueryEvaluations:
         while the vehicle may train and send.
         """
         for question, held in self._held.items():
+            if self._waits_for(held.evaluation.job):
+                continue
             if not held.files:
                 lacking = [] if self._is_installed(held.evaluation) else [held.evaluation.package]
                 held.files = (*lacking, held.evaluation.model)

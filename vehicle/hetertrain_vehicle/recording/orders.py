@@ -21,6 +21,7 @@ from hetertrain_core.protocol.rules.recording import RecordingStatus, RecordPlan
 from hetertrain_core.storage.files import write_whole
 from hetertrain_vehicle.part import Part, WantedSignals, WriteFile
 from hetertrain_vehicle.recording import ERASED
+from hetertrain_vehicle.recording.first_days import FirstDays
 from hetertrain_vehicle.releases.assignment import job_refusal
 from hetertrain_vehicle.rules.permission import Circumstances, Permission
 from hetertrain_vehicle.settings import VehicleSettings
@@ -46,6 +47,7 @@ class RecordOrders(Part):
         self._erased = settings.recordings_directory / ERASED
         self._order = Assignment(node=settings.node, number=0)
         self._recorder: Recorder | None = None
+        self._first_days = FirstDays(settings.directory, log)
         self._statuses: dict[str, RecordingStatus] = {}
         self.plans: dict[str, RecordPlan] = {}
         self.refusals: dict[str, RecordingStatus] = {}
@@ -109,8 +111,10 @@ class RecordOrders(Part):
         order = replace(order, releases=frames, signature=b"", certificate=b"")
         if order == self._order:
             return
-        is_kept = bool(frames or self._order.releases)
+        is_kept, before = bool(frames or self._order.releases), self.plans
         self._read(order)
+        # The times are saved first, because a stored plan without a time would not wait.
+        self._first_days.follow(before, self.plans, self._host.wall_seconds(), run_on_disk)
         if is_kept:
             run_on_disk(partial(self._save, self._order))
 
@@ -201,6 +205,11 @@ class RecordOrders(Part):
         if self._recorder is None or is_hidden:
             return {}
         return {job: self._recorder.archive.span(job, plan) for job, plan in accepted.items()}
+
+    def is_in_first_days(self, job: str) -> bool:
+        """Tell whether a private job still leaves the vehicle time to record, whatever it has."""
+        plan = self.plans.get(job)
+        return plan is not None and self._first_days.waits(job, plan, self._host.wall_seconds())
 
     def lacks_data(self, job: str) -> bool:
         """Tell whether a job waits for recordings, and the data folder has nothing instead."""

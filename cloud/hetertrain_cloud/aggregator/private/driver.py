@@ -111,6 +111,7 @@ class PrivateJobDriver:
         key_holder: NamedKeyHolder,
         caller: Writer | None = None,
         instance: str = "",
+        opens_at: float = 0.0,
         seed: int,
         run_id: str,
         directory: Path,
@@ -124,6 +125,7 @@ class PrivateJobDriver:
         """As ``JobDriver``, with the options in ``evaluation``. ``caller`` calls the key holder;
         None: ``tick`` does. ``instance`` tells the job from others of its name; empty: its folder
         does. ``seed`` is that of the invitations. ``parked``: vehicles that may not have connected.
+        Until ``opens_at``, a time of ``wall_seconds``, vehicles only record and the deadline waits.
 
         Raises:
             PrivacyError: the options make no plan for this model.
@@ -134,7 +136,7 @@ class PrivateJobDriver:
         assert options.privacy is not None, "the job is private"
         self._privacy, self._layout, self._key_holder = options.privacy, layout, key_holder
         self._parked, self._parameters = parked, options.parameters_json()
-        self._wall_seconds, self._log = wall_seconds, log
+        self._wall_seconds, self._log, self._opens_at = wall_seconds, log, opens_at
         self._left_out = frozenset[str]()
         self._batch_size = self._privacy.schedule().batch
         if 4 * layout.size * self._batch_size > BATCH_BYTES_MAX:
@@ -272,7 +274,7 @@ class PrivateJobDriver:
     def _resume(self, now: float) -> None:
         first = NewVersion(self.model, ())
         self.evaluation.resume(first, self._parameters, now)
-        self.timetable.start(now)
+        self.timetable.start(now, self._opens_at - self._wall_seconds())
         self._invite(now)
 
     def _take_end(self, now: float) -> None:
@@ -394,7 +396,7 @@ class PrivateJobDriver:
         if not batches.chosen:
             self._drop_reports(batches, self._left_out)
         if (progress := (batches.opened, len(batches.waiting))) != self._progress:
-            self._progress, self._progress_at = progress, now
+            self._progress, self._progress_at = progress, max(now, self.timetable.opens_at)
         self._rule_met = self._rule_met or self.evaluation.standing.outcome
         if (last := self._options.max_versions) and self.model.version >= last:
             self._rule_met = self._rule_met or f"reached max_versions ({last})"
@@ -444,7 +446,7 @@ class PrivateJobDriver:
             number=0,
             plan=batches.plan.encoded,
             batch=0 if batches.is_over else batches.position,
-            places=batches.lacking if is_open and now < self.timetable.closes_at else 0,
+            places=batches.lacking if is_open and self.timetable.is_open(now) else 0,
             # Agents that can bound their steps and stop early follow the version's policy instead.
             steps=self._options.pace_steps or FIRST_STEPS,
             learning_rate=self._privacy.learning_rate,
@@ -651,6 +653,8 @@ class PrivateJobDriver:
             return Waiting("key_holder", f"the key holder {name}: {self._opener.failure}")
         if batches is None or not self._is_confirmed or batches.is_over or self._is_cutting:
             return Waiting("opening", f"the answer of the key holder {name}")
+        if (left := self.timetable.opens_at - now) > 0:
+            return Waiting("recording", f"its vehicles to record data, for {time_text(left)} more")
         if now >= self._diagnosis[0]:
             online = (
                 n for n, each in self.cell.downlink.nodes.items() if each.role != GATEWAY_ROLE

@@ -1,6 +1,6 @@
-"""A private job's clock: its deadline, and when a batch is overdue.
+"""A private job's clock: when it invites vehicles, its deadline, and when a batch is overdue.
 
-It counts only the time that the job's aggregator runs, so no pause ends a job.
+It counts only the time in which the job's aggregator runs and may invite, so no pause ends a job.
 """
 
 from __future__ import annotations
@@ -36,10 +36,13 @@ class Timetable:
         self._patience = min(self.seconds / batches, PATIENCE_SECONDS_MAX)
         self._origin = self.wakes_at = inf
         """When the job would have begun, had it run without a break; when to ``save``."""
+        self.opens_at = -inf
+        """When invitations begin, and the clock with them."""
 
-    def start(self, now: float) -> None:
-        """Let the clock run."""
-        self._origin = now - self._ran
+    def start(self, now: float, wait_seconds: float = 0.0) -> None:
+        """Let the clock run, after ``wait_seconds`` if they are positive."""
+        self.opens_at = now + max(0.0, wait_seconds)
+        self._origin = self.opens_at - self._ran
         self.save(now)
 
     @property
@@ -52,6 +55,10 @@ class Timetable:
         """When invitations stop, so that the reports that are paid for arrive in time."""
         return self.ends_at - min(STUCK_SECONDS, self.seconds / 20)
 
+    def is_open(self, now: float) -> bool:
+        """Tell whether vehicles may be invited."""
+        return self.opens_at <= now < self.closes_at
+
     @property
     def overdue_at(self) -> float:
         """When the open batch has had its share of the time."""
@@ -59,24 +66,27 @@ class Timetable:
 
     def periods(self, now: float) -> int:
         """Return how many batches' shares of the time have passed."""
-        return int((now - self._origin) / self._patience)
+        return int(self._elapsed(now) / self._patience)
 
     def share_left(self, now: float) -> float:
         """Return the share of the job's time that is left; 1 without a deadline."""
-        return 1 - (now - self._origin) / self.seconds
+        return 1 - self._elapsed(now) / self.seconds
 
     def begin_batch(self, now: float) -> None:
         """Give the open batch its share of the time, from now."""
-        self._batch_began = now - self._origin
+        self._batch_began = self._elapsed(now)
         self.save(now)
 
     def save(self, now: float) -> None:
         """Note how long the job has run, if the clock runs."""
         if self._origin < inf:
-            noted = now - self._origin, self._batch_began, self._has_default
+            noted = self._elapsed(now), self._batch_began, self._has_default
             self._store.note(_NOTE, json.dumps(noted))
-            times = now + SAVE_SECONDS, self.overdue_at, self.closes_at, self.ends_at
+            times = now + SAVE_SECONDS, self.opens_at, self.overdue_at, self.closes_at, self.ends_at
             self.wakes_at = min(each for each in times if each > now)
+
+    def _elapsed(self, now: float) -> float:
+        return max(now, self.opens_at) - self._origin
 
 
 def time_text(seconds: float) -> str:

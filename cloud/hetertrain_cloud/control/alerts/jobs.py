@@ -165,7 +165,7 @@ def _progress(
         yield raised(
             "job_without_nodes", without, name=name, since=newest, severity=severity, advice=advice
         )
-    elif code in ("job_yields", "budget", "depots"):
+    elif code in ("job_yields", "budget", "depots", "recording"):
         return
     elif code == "nodes_held":
         yield raised("nodes_held", f"{name} is paused by rules: {text}.", name=name, since=newest)

@@ -16,8 +16,12 @@ def record_of(job: Job) -> RecordOptions | None:
     """Return what vehicles record for a job, with all keys; None: nothing."""
     given, declared = job.specification.get("record"), declaration_of(job)
     if declared is None:
-        return RecordOptions(**given).completed() if given else None
-    try:
-        return RecordOptions(**given or {}).completed(declared.input, declared.default_signals)
-    except ValueError:  # Only logs can have these signals, as the job's creator was told.
-        return None
+        record = RecordOptions(**given).completed() if given else None
+    else:
+        try:
+            record = RecordOptions(**given or {})
+            record = record.completed(declared.input, declared.default_signals)
+        except ValueError:  # Only logs can have these signals, as the job's creator was told.
+            return None
+    is_private = job.specification.get("privacy") is not None
+    return record.for_private_job() if record and is_private else record

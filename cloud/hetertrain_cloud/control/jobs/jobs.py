@@ -50,7 +50,7 @@ JobRefusal = Literal["noise_exceeds_weights"]
 Action = Literal["start", "pause", "stop"]
 WANTED_BY_ACTION = {"start": "running", "pause": "paused", "stop": "stopped"}
 OWN_REASONS = (
-    *("turns", "budget", "reports", "key_holder", "opening"),
+    *("turns", "budget", "reports", "key_holder", "opening", "recording"),
     *("fleet_small", "reports_spent", "reports_overdue"),
 )
 """What an aggregator may wait for while no node trains."""

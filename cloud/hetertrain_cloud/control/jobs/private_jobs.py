@@ -9,6 +9,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from hetertrain._task.private import Suitability
+from hetertrain_cloud.control.db.declaration import record_of
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job, Node, Shard
 from hetertrain_cloud.control.nodes.fleet import Census
@@ -21,6 +22,7 @@ from hetertrain_cloud.schemas.options.privacy_options import (
     PrivacyOptions,
     length_warnings,
 )
+from hetertrain_cloud.schemas.options.record_options import TRIPS_PER_DAY
 from hetertrain_core.base.acceptance import Finding, refusal_text
 from hetertrain_core.base.errors import HetertrainError, PrivacyError, SettingsError
 from hetertrain_core.base.logging import get_logger
@@ -34,8 +36,6 @@ SIGNAL_MIN = 400.0
 SAFE_NOISE, NOISE_SHARE_MAX, TUNED_NOISE_MAX = 0.1, 0.5, 1.0
 """Noise over the size of pretrained weights: what is advised, and what is refused with the default
 server rate and with a chosen one. Training undoes some noise, as a trial may have shown."""
-TRIPS_PER_DAY = 2
-"""With a report on each, or on every other with correlated noise."""
 POISONING = (
     "masked updates cannot be checked for poisoning: one hostile vehicle can spoil or steer each "
     "version that it reports to"
@@ -138,6 +138,11 @@ def privacy_warnings(job: Job, num_eligible: int, key_holders: KeyHolders) -> li
     vehicles = max(privacy.vehicles or 0, privacy.batch_min)
     found = _schedule_warnings(privacy, num_eligible, job.specification.get("deadline_days"))
     found += length_warnings(privacy, *map(job.specification.get, ("pace_steps", "max_versions")))
+    if (record := record_of(job)) is not None and record.wait_days:
+        found.append(
+            f"each vehicle records for {record.wait_days:g} days before its first report, so that "
+            "it spends no budget without data: set record.wait_days to change that"
+        )
     if privacy.epsilon is None:
         found.append("without epsilon, a dishonest cloud can still read single updates")
     elif vehicles < (least := _vehicles_needed(privacy.epsilon, privacy)):

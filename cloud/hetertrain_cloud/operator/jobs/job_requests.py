@@ -87,25 +87,12 @@ def create_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Convers
     the weights that it starts from.
     """
     specification = specification_of(a)
-    starts_privately = a.start and specification.get("privacy") is not None
-    if starts_privately and specification.get("record") is not None:
-        raise SettingsError(
-            "a private job would spend its budget on vehicles that have recorded nothing yet. "
-            "Leave out --start: vehicles record from now on. When they have driven enough, run "
-            f"hetertrain job start {a.name}"
-        )
     num_values, made = add_code(client, partial(_upload, client), a, specification)
     job = client.send(routes.create_job(body=creation_body(a, specification)))
     remember_sample(client, a.name, getattr(a, "sample", None))
     conversion = _report_model(job, made)
     traffic = traffic_lines(job, num_values, made.download_bytes if made else 0)
     sys.stderr.writelines(f"{line}\n" for line in traffic)
-    if starts_privately and job.record and job.wanted != "running":
-        raise SettingsError(
-            f"{a.name} was created but not started: a private job would spend its budget on "
-            "vehicles that have recorded nothing yet. If they have logs, or when they have driven "
-            f"enough, run hetertrain job start {a.name}"
-        )
     return client.send(routes.start_job(a.name)) if a.start else job, conversion
 
 

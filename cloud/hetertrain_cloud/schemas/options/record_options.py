@@ -33,7 +33,9 @@ from hetertrain_core.protocol.signals.declaration import SignalInput
 from hetertrain_core.protocol.signals.timing import GAP_SECONDS
 
 DEFAULT_RATE = 10.0
-YEAR_DAYS = 365
+YEAR_DAYS, DAY_SECONDS = 365, 86_400.0
+TRIPS_PER_DAY, DRIVEN_SECONDS_PER_DAY, PARKED_DAYS = 2, 1800.0, 2
+"""By default, a private job waits for a car that is driven so much, and parked for a weekend."""
 TOO_OLD, NOT_TOLD, UNDISCLOSED, NOT_HEARD = "too_old", "not_told", "undisclosed", "not_heard"
 TOO_MANY_JOBS = "too_many_jobs"
 """The codes that the control plane adds to a vehicle's ``RecordingStatus``."""
@@ -95,6 +97,13 @@ class RecordOptions(BaseModel):
     min_trips: Trips = Field(
         2, description="trips that a vehicle needs before it trains, so that one can be held out"
     )
+    wait_days: float | None = Field(
+        None,
+        ge=0,
+        le=3650,
+        description="in a private job, how long each vehicle records before it spends privacy "
+        "budget; unset: 3, or longer for a high min_seconds or min_trips",
+    )
     thin: bool = Field(
         True,
         description="when a vehicle's space for recordings is full, thin its old trips evenly "
@@ -134,6 +143,18 @@ class RecordOptions(BaseModel):
         whole = self.model_copy(update=keys | {"gap_seconds": self.gap_seconds or gap_seconds})
         whole._plan()
         return whole
+
+    def for_private_job(self) -> RecordOptions:
+        """Fill in ``wait_days`` with the time that an ordinary car needs to record enough."""
+        if self.wait_days is not None:
+            return self
+        driven = max(self.min_trips / TRIPS_PER_DAY, self.min_seconds / DRIVEN_SECONDS_PER_DAY)
+        return self.model_copy(update={"wait_days": float(PARKED_DAYS + math.ceil(driven))})
+
+    @property
+    def wait_seconds(self) -> float:
+        """``wait_days`` in seconds, or 0 if it is unset."""
+        return (self.wait_days or 0.0) * DAY_SECONDS
 
     def _signals(self, needed: Sequence[str]) -> tuple[str, ...]:
         in_rules = sorted(names_in(parse_rules(self.when)))
@@ -176,7 +197,8 @@ class RecordOptions(BaseModel):
     def _plan(self, **more: Any) -> RecordPlan:
         if unknown := set(self.hold_seconds or ()).difference(self.signals):
             raise ValueError(f"hold_seconds names {min(unknown)}, which is not recorded")
-        return RecordPlan(**{key: value for key, value in self if value is not None} | more)
+        keys = {key: value for key, value in self if value is not None and key != "wait_days"}
+        return RecordPlan(**keys | more, wait_seconds=self.wait_seconds)
 
     def plan(self, *, is_active: bool = True, instance: int = 0) -> RecordPlan:
         """Return it as vehicles get it."""

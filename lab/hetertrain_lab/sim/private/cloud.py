@@ -55,6 +55,8 @@ class PrivateCloud(Cloud):
         super().__init__(fleet, topics.CLOUD_CELL, CLOUD_SHAPE, fleet.scenario.cloud)
         self.instance = "first"
         """Tells the job from others of its name, as the control plane does."""
+        self.opens_at = 0.0
+        """Until this wall time in seconds, the job leaves its vehicles time to record."""
         self._announced = -1
 
     def build(self) -> None:
@@ -65,6 +67,7 @@ class PrivateCloud(Cloud):
             key_holder=NamedKeyHolder(name=KEY_HOLDER, port=fleet.key_holder, is_independent=True),
             caller=KeyHolderCalls(self),
             instance=self.instance,
+            opens_at=self.opens_at,
             seed=fleet.rng.getrandbits(64),
             parked=assembly.parked,
             **assembly.arguments(),

@@ -9,7 +9,7 @@ from typing import Annotated
 from pydantic import Field
 
 from hetertrain_core.base.reasons import Code, Coded
-from hetertrain_core.protocol.frames import Message, message
+from hetertrain_core.protocol.frames import SPARSE, Message, message
 from hetertrain_core.protocol.messages import RECORDING_JOBS_MAX, Count, Name, Rules
 from hetertrain_core.protocol.rules.eligibility import CELL, NETWORK, TIME, names_in, parse_rules
 
@@ -66,6 +66,9 @@ class RecordPlan(Message):
     they do in a log, from any source."""
     thin: bool = False
     """When the owner's space is full, thin the old trips evenly instead of deleting the oldest."""
+    wait_seconds: Annotated[float, Field(ge=0, le=1e9)] = field(default=0.0, metadata=SPARSE)
+    """In a private job, how long a vehicle follows the plan before it spends any privacy budget.
+    It waits for this time, and not for enough recordings, because that would reveal its data."""
 
     def __post_init__(self) -> None:
         """Raises ``ValueError`` if the fields do not go together."""

@@ -191,6 +191,14 @@ def test_an_evaluation_waits_until_the_vehicle_may_train(cloud):
     assert reply_of(vehicle.work()).report
 
 
+def test_an_evaluation_waits_until_the_vehicle_has_had_time_to_record(cloud):
+    vehicle = cloud.vehicle()
+    vehicle.new_jobs.add("sums")
+    assert (vehicle(cloud.question()), spent(vehicle)) == ((), 0)
+    vehicle.new_jobs.clear()
+    assert reply_of(vehicle.work()).report
+
+
 def test_an_evaluation_that_is_not_repeated_is_forgotten(cloud):
     vehicle = cloud.vehicle()
     vehicle.may_train = False

@@ -1,6 +1,7 @@
 """A job's ``[record]`` in the control plane: its way to vehicles, and what they say of it."""
 
 from argparse import Namespace
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
@@ -12,15 +13,16 @@ from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.findings.diagnosis import CHECKS, NodeCase
 from hetertrain_cloud.control.jobs.jobs import record_frames, wanted_jobs
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
-from hetertrain_cloud.operator.jobs.job_requests import create_job
 from hetertrain_cloud.operator.summaries import show_job
 from hetertrain_cloud.schemas.jobs import JobShown
+from hetertrain_cloud.schemas.options.privacy_options import PrivacyOptions
+from hetertrain_cloud.schemas.options.record_options import RecordOptions
 from hetertrain_cloud.server.leader.orders import Orders
-from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.protocol.frames import unpack
 from hetertrain_core.protocol.private import PrivateState
 from hetertrain_core.protocol.rules.recording import AWAITED
 from tests.support.cloud.control import enrol, say
+from tests.support.cloud.supervised import Supervised
 
 TASK = "hetertrain_lab.driving:DrivingTask"
 RECORD = {"signals": ["Speed", "Rpm"], "rate": 5}
@@ -71,13 +73,30 @@ def test_a_record_table_that_cannot_work_is_refused_with_the_cause(bench, record
     assert (refused.status_code, text in refused.text) == (422, True), refused.text
 
 
-def test_a_private_job_is_not_started_before_vehicles_could_record(tmp_path):
-    (tmp_path / "job.toml").write_text("[privacy]\n[record]\nsignals = ['Speed']")
-    given = Namespace(
-        name="a", file=tmp_path / "job.toml", parameters={}, priority=None, start=True
-    )
-    with pytest.raises(SettingsError, match="Leave out --start"):
-        create_job(None, given)
+@pytest.mark.parametrize(
+    ("record", "days"),
+    [({}, 3), ({"min_trips": 20}, 12), ({"min_seconds": 7200}, 6), ({"wait_days": 0}, 0)],
+)
+def test_a_private_job_tells_its_vehicles_how_long_to_record_first(record, days):
+    specification = {"privacy": {}, "record": RECORD | record}
+    assert record_of(Job(specification=specification)).plan().wait_seconds == days * 86_400
+
+
+def test_a_private_jobs_aggregator_waits_from_the_jobs_creation(tmp_path, monkeypatch):
+    record, privacy = RecordOptions(**RECORD), PrivacyOptions(vehicles=100)
+    cloud = Supervised(tmp_path, monkeypatch, privacy=privacy, record=record)
+    with closing(cloud.database):
+        cloud.change(privacy=privacy, record=RecordOptions(**RECORD, wait_days=1))
+        cloud.poll()
+        created = cloud.job().created_at.timestamp()
+
+    waits = [each.argument["opens_at"] - created for each in cloud.started]
+    assert waits == pytest.approx([3 * 86_400, 86_400])
+
+
+def test_only_a_private_job_has_first_days(bench):
+    assert record_of(Job(specification={"record": RECORD})).plan().wait_seconds == 0
+    assert create(bench.client(), wait_days=1).status_code == 422
 
 
 def test_a_job_counts_who_has_enough_data_and_why_others_have_none(bench, capsys):

@@ -1,0 +1,78 @@
+"""The first days of recording for a private job, in which a vehicle spends no privacy budget.
+
+A vehicle that waited for enough recordings would show the cloud whether it has them. It therefore
+waits for a time that the job states. That time starts with the order to record, and depends on
+nothing but the cloud's own orders and the clock: not on signals, files or the owner's consent.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from functools import partial
+from math import inf
+from pathlib import Path
+
+from hetertrain_core.base.errors import StoreError
+from hetertrain_core.base.logging import Logger
+from hetertrain_core.protocol.rules.recording import RecordPlan
+from hetertrain_core.storage.files import write_whole
+from hetertrain_vehicle.part import WriteFile
+
+FILE = "record-since.json"
+FIRST_DAYS = "the end of its first days of recording"
+"""What the vehicle waits for, as its heartbeat says."""
+
+
+class FirstDays:
+    """Remembers when the recording for each job has begun. Times are in seconds since 1970."""
+
+    def __init__(self, directory: Path, log: Logger) -> None:
+        """Load the times. A job without one does not wait, since an earlier agent has begun it."""
+        self._path, self._log = directory / FILE, log
+        self._since: dict[str, float] = {}
+        """The time is infinite for a job that has stopped recording before its wait was over."""
+        try:
+            stored = json.loads(self._path.read_bytes())
+            self._since = {job: float(since) for job, since in stored.items()}
+        except FileNotFoundError:
+            pass
+        except (OSError, ValueError, TypeError, AttributeError) as error:
+            self._log.error("record_times_not_read", error=str(error))
+
+    def follow(
+        self,
+        before: Mapping[str, RecordPlan],
+        plans: Mapping[str, RecordPlan],
+        now: float,
+        run_on_disk: WriteFile,
+    ) -> None:
+        """Take the ``plans`` that replace those ``before``, both by job."""
+        times = {job: since for job, since in self._since.items() if job in plans}
+        for job, plan in plans.items():
+            if _needs_new_files(before.get(job), plan):
+                times[job] = inf
+            if plan.is_active and times.get(job) == inf:
+                times[job] = now
+            elif not plan.is_active and now < times.get(job, -inf) + plan.wait_seconds:
+                times[job] = inf
+        if times != self._since:
+            self._since = times
+            run_on_disk(partial(self._save, json.dumps(times).encode()))
+
+    def waits(self, job: str, plan: RecordPlan, now: float) -> bool:
+        """Tell whether the vehicle has followed a job's plan for less than its ``wait_seconds``."""
+        return plan.wait_seconds > 0 and now < self._since.get(job, -inf) + plan.wait_seconds
+
+    def _save(self, content: bytes) -> None:
+        try:
+            write_whole(self._path, (content,))
+        except StoreError as error:
+            self._log.error("record_times_not_saved", error=str(error))
+
+
+def _needs_new_files(before: RecordPlan | None, plan: RecordPlan) -> bool:
+    """Tell whether the files that were recorded by the plan ``before`` no longer count."""
+    if before is None or before.instance != plan.instance:
+        return True
+    return not set(plan.signals) <= set(before.signals)
