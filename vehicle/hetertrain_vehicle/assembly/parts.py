@@ -34,11 +34,15 @@ class Parts:
         self.recording = RecordOrders(context.owner_settings, log, context.host)
         self.job = None if choice is None else AssignedJob(context, choice, self.recording)
         self.signals = SignalFeed(context)
+        releases = Releases(settings, context.downloads, context.run_on_disk, log)
+        # A waiting release must not need the broker. The other parts have stored their own orders.
+        if self._assignment.is_held:
+            releases.on_order(self._assignment.order, context.run_on_disk)
         parts = (
             self.job,  # The task's code is fetched first.
             LinkRenewal(settings.renewer(is_early=settings.depot is not None), log),
             self.recording,  # The releases' signal check also watches the recorded signals.
-            Releases(settings, context.downloads, context.run_on_disk, log),
+            releases,
             OwnInventory(settings.node, is_shared=takes_code and not context.is_private),
             self.signals,
             Respondent(context, link, self.recording),

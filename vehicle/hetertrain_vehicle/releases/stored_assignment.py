@@ -39,6 +39,15 @@ class StoredAssignment:
         except (OSError, FrameError) as error:
             self._log.error("jobs_not_read", error=str(error))
 
+    @property
+    def is_held(self) -> bool:
+        """Whether ``order`` has come from this fleet's control plane, and not from an earlier one.
+
+        Raises:
+            CredentialError: the authority's certificate cannot be read.
+        """
+        return self.order.number > 0 and is_authentic(self.order, self._settings.verifier())
+
     def take(
         self, order: Assignment, run_on_disk: Callable[[Callable[[], None]], None] = operator.call
     ) -> bool:
