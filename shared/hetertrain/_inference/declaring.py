@@ -1,8 +1,8 @@
 """Tells the agent which releases a runner's application can run (``releases.fit``).
 
 Without a list from the application, the runner knows only its calls: the arrays that it passes, and
-the outputs that it names. It declares those, so that a release waits only if every such call would
-fail. A list that an application has written itself is never replaced by this guess.
+the outputs that it names. It declares those, and the agent binds them to the meaning of the active
+release. A list that an application has written itself is never replaced.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from hetertrain._inference.released import reads_manifests
 from hetertrain_core.base.errors import StoreError
 from hetertrain_core.releases.fit import OBJECTS_MAX, DeclaredInterfaces, Shape
 from hetertrain_core.releases.fit_file import FitFile
@@ -27,7 +26,7 @@ class Declaring:
     def __init__(
         self, folder: Path, given: DeclaredInterfaces, state: Mapping[str, str], output: str = ""
     ) -> None:
-        self._folder, self._file, self._given = folder, FitFile(folder), given.objects
+        self._file, self._given = FitFile(folder), given.objects
         self._fed_back: Collection[str] = state.keys()
         self._reads = sorted({output, *state.values()} - {""})
         self._feeds: dict[object, dict[str, Shape]] = {}
@@ -36,11 +35,6 @@ class Declaring:
         self._is_written = False
         self.is_sure = False
         """Whether the calls are typical: the model has answered one, or keeps failing on them."""
-
-    @property
-    def follows_manifests(self) -> bool:
-        """Whether the application may take the meaning of outputs from the active release."""
-        return self._given is not None or reads_manifests(self._folder)
 
     def note(self, shapes: Mapping[str, Shape]) -> None:
         """Take the shapes of one call's inputs. An axis whose length has varied is free."""
@@ -74,7 +68,7 @@ class Declaring:
         if not feeds or (found.objects and not found.is_guess):
             return []
         reads: dict[str, Any] = {"reads": self._reads}
-        adapts = len(feeds) > KINDS_MAX or reads_manifests(self._folder)
+        adapts = len(feeds) > KINDS_MAX
         own = [reads] if adapts else [{"feeds": each} | reads for each in feeds.values()]
         # The first sure list replaces an earlier application's. Later ones keep other runners'.
         kept = () if is_sure and not self._is_written else found.objects or ()

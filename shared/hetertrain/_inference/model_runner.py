@@ -103,8 +103,9 @@ def runner(
             of a name and its options. By default, the models run on the CPU.
         threads: the number of CPU threads for each model's operators.
         interfaces: what the application can run, as in ``release``. The status is ``"no_model"``
-            while the active release fits none of them. By default, a release waits only if it
-            cannot take the arrays that the application passes, or lacks an output that it names.
+            while the active release fits none of them. By default, a release waits if it cannot
+            take the application's arrays, or if its signals, units, rate, window, target, classes
+            or outputs differ from those of the release that the application runs.
 
     Raises:
         PlatformError: this system is neither Linux nor macOS.
@@ -391,7 +392,7 @@ class ModelRunner:
                 has_signals = release.manifest.get("input") or shadow.manifest.get("input")
                 if has_signals and declared_input(shadow) != declared_input(release):
                     raise SettingsError("the two models declare different signals")
-                if self._active.declaring.follows_manifests and moves_classes(release, shadow):
+                if moves_classes(release, shadow):
                     raise SettingsError("the two models number their classes differently")
                 self._second, self._subject = (
                     shadow,

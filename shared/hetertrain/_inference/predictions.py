@@ -55,8 +55,9 @@ def predictions(
             to its output while they lower the error. They stay on the vehicle's disk. With
             ``signals``, ``replay`` or ``dbc``, the fit starts afresh and is not saved.
         interfaces: what the application can run, as in ``release``. The status is ``"no_model"``
-            while the active release fits none of them. By default, any signals and classes
-            fit. The agent is not told of them with ``signals``, ``replay`` or ``dbc``.
+            while the active release fits none of them. By default, any signals fit, and a release
+            waits if its target, classes or outputs differ from those of the active one. The agent
+            is not told of them with ``signals``, ``replay`` or ``dbc``.
         table: with ``replay``, the arguments of ``read_log`` for tables, such as ``time_unit``,
             and ``stored_units`` and ``files_are_drives`` of ``read_trips``.
 

@@ -317,6 +317,8 @@ def release(
         format: the file extension that the program needs, such as ``"onnx"``.
         interfaces: what the program can run, such as ``[{"classes": ["calm", "hasty"]}]``, with
             the keys of the manifest's ``interface``. The vehicle keeps other releases waiting.
+            By default, the program is bound to the active release's interface. ``[{}]`` accepts
+            every release.
 
     Returns:
         The model's folder, version and manifest. None if the vehicle has no active release, or if
@@ -358,11 +360,6 @@ def release(
     if found is not None and format is not None:
         _check_format(found, job, format)
     return found
-
-
-def reads_manifests(folder: Path) -> bool:
-    """Tell whether this process looks a model up itself, and so may shape its inputs to suit it."""
-    return folder in _asked
 
 
 def misfit(model: Released, accepted: DeclaredInterfaces) -> str:

@@ -26,7 +26,7 @@ from hetertrain._inference.scoring.error_reports import ErrorReports
 from hetertrain._inference.windows import LiveWindows
 from hetertrain_core.base.errors import LogError, SettingsError, SignalError
 from hetertrain_core.protocol.signals.declaration import SignalInput
-from hetertrain_core.releases.fit import DeclaredInterfaces
+from hetertrain_core.releases.fit import ANY_WINDOWS, DeclaredInterfaces
 
 STATUS_SECONDS = 1.0
 """How often an unchanged status is repeated, and the owner's settings are read."""
@@ -46,7 +46,7 @@ class LiveStream:
         if owner.is_rehearsal:  # A wrong argument is refused before there is any release.
             source_of(self._settings, lambda _: None)
         self._active = ActiveModel(folder, accepted=accepted)
-        self._active.declaring.note({UNNAMED: (None, None, None)})  # It builds any windows.
+        self._active.declaring.note(ANY_WINDOWS)
         self._warn = Warnings(folder.name)
         self._reports = ErrorReports(folder, self._warn, has_bursts=False)
         self._runner = ModelRunner(self._active, _errors, self._reports)

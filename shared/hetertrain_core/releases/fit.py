@@ -1,9 +1,11 @@
 """Which releases an application can run, by the list in its ``interfaces.json``. Pure.
 
 A release fits if one of the list's objects matches it in every key that the object has. A key of
-``releases.interface`` matches if it is equal. Two further keys describe an application that takes
-any model which can answer its calls: ``feeds`` has the shapes of the arrays that it passes, and
-``reads`` the outputs that it needs.
+``releases.interface`` matches if it is equal. Two further keys describe an application's calls:
+``feeds`` has the shapes of the arrays that it passes, and ``reads`` the outputs that it needs.
+
+Calls do not say what their numbers mean. An application that lists nothing, or only calls, is
+therefore bound to the interface of the release that it runs.
 """
 
 from __future__ import annotations
@@ -17,19 +19,36 @@ from typing import Any
 from pydantic import ConfigDict, Field, TypeAdapter, ValidationError
 
 from hetertrain_core.protocol.signals.declaration import SignalInput
-from hetertrain_core.releases.interface import Declared, Interface, differences, shape_text
+from hetertrain_core.releases.interface import (
+    OF_TARGET,
+    Declared,
+    Interface,
+    differences,
+    shape_text,
+    whole_interface,
+)
 
 FILE = "interfaces.json"
 BYTES_MAX = 1 << 18
 OBJECTS_MAX = 64
 UNNAMED = ""
 """Stands for the name of a graph's only input."""
+ANY_WINDOWS: dict[str, list[int | None]] = {UNNAMED: [None, None, None]}
+"""The ``feeds`` of an application that builds the windows which a release's manifest describes."""
+_OF_OUTPUTS = ("classes", *OF_TARGET, "outputs")
 Shape = Sequence[int | None]
 
 
 class _Runnable(Declared):
     model_config = ConfigDict(extra="forbid")
 
+    rate: float = 0.0
+    window: int = 0
+    offsets: dict[str, float] = Field({})
+    target: str = ""
+    target_unit: str = ""
+    target_offset: float = 0.0
+    horizon_seconds: float = 0.0
     feeds: dict[str, list[int | None]] = Field({})
     reads: list[str] = Field([])
 
@@ -47,7 +66,9 @@ class DeclaredInterfaces:
     """None: it has declared nothing, or its file is damaged."""
     damage: str = ""
     """What is wrong with its file. The text quotes none of the file's values."""
-    _known: dict[str, str] = field(default_factory=dict, compare=False, repr=False)
+    bound: Interface = field(default_factory=dict)
+    """The ``binding`` of the release that it runs, which only the agent knows."""
+    _known: dict[str, str] = field(default_factory=dict, init=False, compare=False, repr=False)
 
     @property
     def is_guess(self) -> bool:
@@ -88,19 +109,25 @@ class DeclaredInterfaces:
             interface: that of its manifest. Without one, the release is judged only by ``signals``.
             signals: its manifest's ``input``.
         """
-        if self.objects is None:
-            return ""
         if release not in self._known:
-            objects = self.objects
+            given, objects = whole_interface(interface, signals), self._runnable()
             if interface is None:
-                interface = (
-                    signals.model_dump(include={"signals", "units"}, mode="json") if signals else {}
-                )
-                objects = tuple({k: each[k] for k in interface if k in each} for each in objects)
-            found = [[*differences(interface, o), *_unanswered(interface, o)] for o in objects]
+                objects = [{key: each[key] for key in given if key in each} for each in objects]
+            found = [[*_unanswered(given, each), *differences(given, each)] for each in objects]
             nearest = min(found, key=len) if found else [f"{FILE} is an empty list"]
             self._known[release] = ", ".join(nearest)
         return self._known[release]
+
+    def _runnable(self) -> list[Interface]:
+        """Return the application's own objects, or else its calls with what they are bound to."""
+        if self.objects is None:
+            return [self.bound]
+        # An application whose calls the release cannot answer has been written for another one.
+        if not self.is_guess or all(any(_unanswered(self.bound, each)) for each in self.objects):
+            return list(self.objects)
+        builds_inputs = all(each.get("feeds") == ANY_WINDOWS for each in self.objects)
+        keys = self.bound.keys() & _OF_OUTPUTS if builds_inputs else self.bound.keys() - {"inputs"}
+        return [{**{key: self.bound[key] for key in keys}, **each} for each in self.objects]
 
 
 def _unanswered(interface: Interface, wanted: Interface) -> Iterator[str]:

@@ -2,7 +2,7 @@
 
 An interface is a JSON object. ``signals``, ``units`` and ``classes`` are lists of texts. With an
 ONNX file, ``inputs`` and ``outputs`` list each tensor's ``name``, ``dtype`` and ``shape``, in which
-null is a free axis.
+null is a free axis. A manifest has a signal task's further keys, its ``SCALARS``, in its ``input``.
 
 A manifest travels with every assignment, so it has the digest of a long list in place of that
 list. The release's ``FILE`` then has the whole interface, and is downloaded only if it has changed.
@@ -18,9 +18,14 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict
 
 from hetertrain_core.base.text import first_of
+from hetertrain_core.protocol.signals.declaration import SignalInput
+from hetertrain_core.protocol.signals.units import is_respelt
 
 Interface = Mapping[str, Any]
 NAMES, TENSORS = ("signals", "units", "classes"), ("inputs", "outputs")
+OF_TARGET = ("target", "target_unit", "target_offset", "horizon_seconds")
+SCALARS = ("rate", "window", "offsets", *OF_TARGET)
+"""The keys that are compared as a whole."""
 FILE = "interface.json"
 BYTES_MAX = 1024
 """Of an interface in a manifest."""
@@ -70,13 +75,37 @@ def shortened(interface: Interface) -> dict[str, Any]:
     return short
 
 
+def whole_interface(listed: Interface | None, declared: SignalInput | None) -> dict[str, Any]:
+    """Return all that a manifest's ``interface`` and ``input`` say about its model."""
+    if declared is None:
+        return dict(listed or {})
+    found = {**(listed or {}), **declared.meaning}
+    offsets = found["offsets"]
+    of_inputs = {name: offsets[name] for name in declared.signals if name in offsets}
+    return found | {"offsets": of_inputs, "target_offset": offsets.get(found["target"], 0.0)}
+
+
+def binding(interface: Interface) -> dict[str, Any]:
+    """Return what a successor must keep of a ``whole_interface``, which is all that it declares.
+
+    Names that a task gives for the first time describe the model, and do not change it.
+    """
+    found = {key: value for key, value in interface.items() if value or key not in NAMES}
+    if "rate" not in found and not any(found.get("units", ())):
+        found.pop("units", None)
+    return found
+
+
 def differences(new: Interface, old: Interface) -> Iterator[str]:
     """Name each way in which an interface differs from ``old``, in the keys that ``old`` has."""
-    for key in (*NAMES, *TENSORS):
-        if key not in old or (key in new and digest_of(new[key]) == digest_of(old[key])):
-            continue
+    for key in (each for each in (*NAMES, *SCALARS, *TENSORS) if each in old):
         ours, theirs = new.get(key), old[key]
-        if not ours or not theirs:
+        if key in SCALARS and ours is not None:
+            if not (is_respelt(ours, theirs) if key == "target_unit" else ours == theirs):
+                yield f"its {key} is {ours or 'not set'} instead of {theirs or 'not set'}"
+        elif ours == theirs or digest_of(ours) == digest_of(theirs):
+            continue
+        elif not ours or not theirs:
             yield f"it declares {key}" if ours else f"it declares no {key}"
         elif isinstance(ours, str) or isinstance(theirs, str):
             yield f"it has other {key}"
@@ -85,8 +114,14 @@ def differences(new: Interface, old: Interface) -> Iterator[str]:
         elif key != "units":
             yield from _name_differences(key, ours, theirs)
         elif "signals" not in old or new.get("signals") == old["signals"]:  # Else they say more.
-            changed = [f"{a!r}, not {b!r}" for a, b in zip(ours, theirs, strict=False) if a != b]
-            yield f"it has the unit {changed[0]}" if changed else "it has another number of units"
+            yield from _unit_differences(ours, theirs)
+
+
+def _unit_differences(new: Sequence[str], old: Sequence[str]) -> Iterator[str]:
+    if changed := [(a, b) for a, b in zip(new, old, strict=False) if not is_respelt(a, b)]:
+        yield f"it has the unit {changed[0][0]!r}, not {changed[0][1]!r}"
+    elif len(new) != len(old):
+        yield "it has another number of units"
 
 
 def _name_differences(key: str, new: Sequence[str], old: Sequence[str]) -> Iterator[str]:

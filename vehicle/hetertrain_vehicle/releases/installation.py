@@ -24,7 +24,8 @@ A rollback goes only to a release that has been in use, and so was signed for us
 
 The vehicle never switches to a release that its application cannot run (``fit``). It downloads
 such a release and keeps it waiting. If the active one becomes unfit, the vehicle switches to one
-that fits, without any verdict, and stays where it is if there is none.
+that fits, without any verdict, and stays where it is if there is none. An application that lists no
+interfaces can run only that of the release which was in use last.
 
 Which releases are on the disk follows from verdicts, and so would the downloads. A vehicle that
 hides its verdicts therefore fetches each new offer against the one before, and keeps that. The
@@ -41,6 +42,7 @@ from hetertrain_core.base.retry import retry_seconds
 from hetertrain_core.releases.canary.canary_period import CanaryPeriod
 from hetertrain_core.releases.files.ways import choose_ways, span_name
 from hetertrain_core.releases.fit import DeclaredInterfaces
+from hetertrain_core.releases.interface import TENSORS, binding, whole_interface
 from hetertrain_core.releases.release import Manifest
 from hetertrain_core.releases.standing import NO_REASON, ReasonCode, Why
 from hetertrain_vehicle.releases.progress import AnyReport, DiskContents, ReleaseProgress
@@ -199,7 +201,10 @@ class Installation:
 
     def accept(self, accepted: DeclaredInterfaces) -> None:
         """Take what the application declares now."""
-        if accepted != self.disk.accepted:
+        bound = self.progress.interface
+        if not self.disk.current:  # The last release may have failed because of its tensors.
+            bound = {key: value for key, value in bound.items() if key not in TENSORS}
+        if (accepted := replace(accepted, bound=bound)) != self.disk.accepted:
             self.disk = replace(self.disk, accepted=accepted)
 
     @property
@@ -273,6 +278,7 @@ class Installation:
             self.disk = replace(found, accepted=self.disk.accepted)
             self._verify_at = now + VERIFY_SECONDS
             self._note_current()
+            self._bind()
             self.is_verified = self._is_fresh = True
 
     def avoid_differences(self) -> None:
@@ -338,6 +344,13 @@ class Installation:
         for name in gone[: max(0, len(progress.trials) - TRIALS_MAX)]:
             del progress.trials[name]
         progress.used = [name for name in progress.used if name in progress.trials]
+
+    def _bind(self) -> None:
+        if (active := self.disk.whole.get(self.disk.current)) is not None:
+            bound = binding(whole_interface(active.interface, active.input))
+            self._must_save |= bound != self.progress.interface
+            self.progress.interface = bound
+        self.accept(self.disk.accepted)
 
     def _was_active(self, name: str) -> bool:
         trial = self.progress.trials.get(name, CanaryPeriod())

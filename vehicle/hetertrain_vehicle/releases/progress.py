@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from pydantic import BaseModel
 
@@ -60,15 +61,14 @@ class DiskContents:
         """Say why the application cannot run a release; empty if it can, or may. Give the
         ``manifest`` of a release that is not here.
 
-        While its file is damaged, an application is taken to run only the active interface.
+        While its file is damaged, an application is bound as if it had declared nothing.
         """
         if (manifest := manifest or self.whole.get(name)) is None:
             return ""
-        if damage := self.accepted.damage:
-            active = self.whole.get(self.current)
-            is_same = name == self.current or (active and active.interface == manifest.interface)
-            return "" if is_same else f"{FILE} is damaged: {damage}"
-        return self.accepted.misfit(name, manifest.interface, manifest.input)
+        why = self.accepted.misfit(name, manifest.interface, manifest.input)
+        if (damage := self.accepted.damage) and (why or not (self.current or self.accepted.bound)):
+            return f"{FILE} is damaged: {damage}"
+        return why
 
     def rule(self, name: str) -> WatchRule | None:
         """Return a whole release's rule, if it has one."""
@@ -90,6 +90,8 @@ class ReleaseProgress(BaseModel):
     """Taken back by the control plane, and never used again."""
     withdrawn: str = ""
     """The release that the vehicle went back from last."""
+    interface: dict[str, Any] = {}
+    """The ``binding`` of the release that was in use last, whose files may be gone."""
     fetching: list[str] = []
     """Files whose downloads are kept over a restart."""
     fetched: str = ""

@@ -28,7 +28,7 @@ from hetertrain_cloud.control.releases.create.interface import (
     declare,
     declared_differences,
     file_differences,
-    name_differences,
+    spelt_like,
 )
 from hetertrain_cloud.control.releases.create.lineage import line_of
 from hetertrain_cloud.control.releases.create.packing import Packing
@@ -54,8 +54,8 @@ EARLIER = {Phase.COMPLETE: 5, Phase.TAKEN_BACK: 1}
 CODE = "code"
 Packed = list[Way]
 WHO_WAITS = (
-    "A vehicle waits for its application only if that declares its interfaces, and otherwise "
-    "activates the release"
+    "A vehicle keeps a release with other signals, units, targets, classes or ONNX tensors waiting "
+    "until its application declares that interface"
 )
 ATTEMPTS_MAX = 2
 """When memory runs out, a container's processes are all killed, the control plane too."""
@@ -144,6 +144,7 @@ def _attempt(
         known = [Manifest.model_validate_json(each.manifest).files for each in before]
         with tempfile.TemporaryDirectory(prefix="hetertrain-release-") as folder:
             exported = _export(plane, job, release, Path(folder), told)
+            told.names, told.input = spelt_like(_names_of(plane, last), told.names, told.input)
             interface = declare(exported, told.names)
             changes = _check_interface(plane, release, exported, told.input, interface)
             doubts = told.warnings + changes
@@ -194,6 +195,17 @@ def _attempt(
                 _record(change, release.name, manifest, told.measurement)
 
 
+def _names_of(plane: ControlPlane, manifest: str | None) -> Names:
+    """Return an earlier release's names, as far as its files are still kept."""
+    if manifest is None:
+        return Names()
+    old = Manifest.model_validate_json(manifest)
+    try:
+        return Names.of_release(old, lambda name: plane.stores.file(old.files[name].sha256))
+    except OSError:
+        return Names.of_input(old.input)
+
+
 def _restated(origin: Origin, told: _Told) -> Origin:
     """Return an origin with only the figures that hold for the exported files."""
     unverified = told.unverified
@@ -218,27 +230,32 @@ def _check_interface(
     """Warn if applications cannot run an export in place of the releases that it replaces.
 
     Raises:
-        ProblemError: these are another job's and nobody has insisted, or the export is a shadow
-            that needs other windows.
+        ProblemError: nobody has asked for another interface, or the export is a shadow that needs
+            other windows.
     """
     with plane.database.read() as transaction:
         replaced = in_use(line_of(transaction, release.model), release.labels)
     warnings = []
     for old in replaced:
         manifest = Manifest.model_validate_json(old.manifest)
-        of_signals = list(declared_differences(declared, manifest.input))
-        of_files = file_differences(exported, manifest, plane.files)
-        if not (found := [*of_signals, *name_differences(interface, manifest), *of_files]):
+        found = [
+            *declared_differences(interface, declared, manifest),
+            *file_differences(exported, manifest, plane.files),
+        ]
+        has_other_windows = declared != manifest.input
+        if not (found or has_other_windows):
             continue
         text = f"its interface differs from that of {old.name}: {first_of(found, 4)}"
-        if of_signals and release.origin.is_shadow:
+        text = text if found else f"it reads its signals in another way than {old.name}"
+        if has_other_windows and release.origin.is_shadow:
             advice = "A shadow must run on the same windows, so leave out --shadow"
             raise conflict("other_interface", f"{text}. {advice}")
-        if old.job != release.job and not release.origin.other_interface:
-            advice = "If the others can run it too, give --other-interface"
+        if found and not release.origin.other_interface:
+            advice = "If that is intended, give --other-interface"
             raise conflict("other_interface", f"{text}. {WHO_WAITS}. {advice}")
-        canary = _effect_on_canary(release, old, has_other_signals=bool(of_signals))
-        warnings.append(f"{text}. {WHO_WAITS}{canary}")
+        canary = _effect_on_canary(release, old, has_other_signals=has_other_windows)
+        if found or canary:
+            warnings.append(f"{text}. {WHO_WAITS}{canary}" if found else text + canary)
     return warnings
 
 

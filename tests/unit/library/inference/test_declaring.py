@@ -48,9 +48,9 @@ def car(tmp_path):
     return made
 
 
-def test_a_runner_holds_back_only_what_cannot_take_its_inputs(car):
+def test_a_runner_holds_back_other_classes_and_what_cannot_take_its_inputs(car):
     assert car.predict(5) == ["ok"]
-    assert car.offer(5, BOTH).state == "in_use"
+    assert car.offer(5, BOTH).state == "waiting"
     assert car.offer(6).why.endswith("takes [any, 6, 1], not [5, 1]")
     assert car.predict(*[6] * 9) == ["model_failed"] * 9, "the updated application starts"
     assert [each.is_good for each in car.look().values()].count(False) == 0
@@ -62,11 +62,10 @@ def test_a_release_without_the_named_output_waits(car):
     assert car.offer(5).why.endswith("it lacks the output other")
 
 
-def test_an_application_that_may_shape_its_inputs_blocks_nothing(car):
+def test_an_application_that_shapes_its_inputs_blocks_nothing(car):
     car.predict(5, 7)
     assert car.offer(6).state == "in_use"
-    hetertrain.release("slope", folder=car.folder.parent)
-    car.predict(6)
+    car.predict(6, interfaces=[{}])
     assert car.offer(8).state == "in_use"
 
 
@@ -87,7 +86,9 @@ def test_one_malformed_call_leaves_the_active_release_fit(car):
 
 def test_a_downgraded_application_gets_its_model_back_without_a_verdict(car):
     car.offer(6)
-    car.predict(6)
+    car.predict(6, 6, 6)
+    car.look()
+    assert car.predict(6) == ["ok"]
     car.predict(*[5] * 9)
     assert [each.is_good for each in car.look().values()] == [None, None]
     assert car.predict(5) == ["ok"]
@@ -101,20 +102,22 @@ def test_an_input_whose_name_is_no_text_does_not_end_the_reports(car):
     assert [each.reports for each in car.look().values()] == [1]
 
 
-def test_a_guess_ends_when_the_next_application_loads_its_models_itself(car):
-    car.predict(5)
-    assert car.offer(6).state == "waiting"
+def test_the_calls_are_forgotten_when_the_next_application_loads_its_models_itself(car):
+    car.predict(5, 7)
     hetertrain.release("slope", folder=car.folder.parent)
+    assert car.offer(6).state == "waiting"
+    hetertrain.release("slope", folder=car.folder.parent, interfaces=[{}])
     car.look()
     assert whole_number(car.folder) == 2
 
 
 @pytest.mark.parametrize(
     ("classes", "interfaces", "has_pairs"),
-    [(BOTH, [{}], True), (BOTH[::-1], [{}], False), (BOTH[::-1], None, True)],
+    [(BOTH, [{}], True), (BOTH[::-1], [{}], False), (BOTH[::-1], None, False)],
 )
 def test_no_pair_misreads_the_old_models_classes(car, classes, interfaces, has_pairs):
-    car.offer(5, classes, "mae <= 1.4 * current for 1h")
+    (car.folder / "interfaces.json").write_text("[{}]")
+    assert car.offer(5, classes, "mae <= 1.4 * current for 1h").state == "in_use"
     with car.runner(interfaces=interfaces) as runner:
         runner.predict(np.ones((5, 1)), key=1)
         runner.observe(1, 5.0)

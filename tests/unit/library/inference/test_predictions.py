@@ -427,6 +427,7 @@ def test_a_model_that_cannot_be_calibrated_still_predicts(app):
     app.install(SPEED)
     stream = app.predictions(calibrate=True)
     assert until(stream, "ok").calibration.reason == "the release declares no target"
+    (app.folder / "interfaces.json").write_text("[{}]")
     app.install(SENSOR)
     (app.folder / "calibration").unlink()
     (app.folder / "calibration").mkdir()  # Root could write to any file.

@@ -30,6 +30,7 @@ class MonthTwo(Car):
         self.order(first)
         self.look()
         self.steps(20, 0.8)
+        (self.folder / "interfaces.json").write_text("[{}]")
         self.order(second)
         self.look()
 

@@ -7,14 +7,18 @@ from dataclasses import replace
 import pytest
 
 from hetertrain._inference.released import find_release
+from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.protocol.frames import pack
+from hetertrain_core.protocol.signals.declaration import SignalInput
 from hetertrain_core.releases.interface import shortened
 from hetertrain_core.releases.messages import Alternatives, Recall
 from hetertrain_core.releases.packages.packages import sign_release
 from hetertrain_core.releases.standing import ReasonCode
+from hetertrain_vehicle.releases.stored_assignment import StoredAssignment
 from tests.support.nodes.car import Car
 from tests.support.nodes.publishers import ANNA, LIST
 from tests.support.nodes.releases import as_shadow, make_release, whole_number
+from tests.support.nodes.virtual_agent import Data, Run
 
 OLD = {"signals": ["Speed"], "units": ["m/s"], "classes": ["calm", "hasty"]}
 NEW = {"signals": ["Speed", "Lane"], "units": ["m/s", "m"], "classes": ["calm", "hasty", "drowsy"]}
@@ -63,14 +67,90 @@ def test_a_release_waits_on_the_disk_until_the_application_can_run_it(car):
     assert find_release(car.folder).shadow().digest == car.old
 
 
-@pytest.mark.parametrize("objects", [[{}], [{"units": NEW["units"]}], [OLD, NEW], None])
+@pytest.mark.parametrize("objects", [[{}], [{"units": NEW["units"]}], [OLD, NEW]])
 def test_only_the_keys_of_one_object_must_match(car, objects):
-    if objects:
-        car.declare(*objects)
+    car.declare(*objects)
     assert car.offer().state == "in_use"
 
 
+AHEAD = {"signal": "Heat", "unit": "°C", "horizon_seconds": 2}
+INPUT = {"signals": ["Speed", "Yaw"], "units": ["m/s", "deg/s"], "rate": 5, "window": 4}
+CALLS = [{"feeds": {"": [4, 2]}, "reads": []}]
+WINDOWS = [{"feeds": {"": [None] * 3}, "reads": []}]
+OF_INPUTS = [
+    {"signals": ["Yaw", "Speed"], "units": ["deg/s", "m/s"]},
+    {"units": ["km/h", "deg/s"]},
+    {"rate": 10},
+    {"window": 8},
+    {"offsets": {"Speed": 20}},
+]
+OF_OUTPUTS = [
+    {"target": AHEAD | {"signal": "Oil"}},
+    {"target": AHEAD | {"unit": "K"}},
+    {"target": AHEAD | {"horizon_seconds": 4}},
+    {"target": None},
+    {"offsets": {"Heat": 90}},
+    {"classes": ["hasty", "calm"]},
+]
+
+
+class SignalCar(Car):
+    """It runs a signal task's release, and its application has written this list, if any."""
+
+    def __init__(self, directory, objects=None):
+        super().__init__(directory)
+        self.first = self.offer().release
+        if objects:
+            (self.folder / "interfaces.json").write_text(json.dumps(objects))
+
+    def offer(self, *more, classes=("calm", "hasty"), **changes):
+        given = SignalInput(**INPUT | {"target": AHEAD} | changes)
+        names = {"signals": [*given.signals], "units": [*given.units], "classes": [*classes]}
+        name, release, _ = make_release(self.store, self.number + 1, input=given, interface=names)
+        self.order(release, *more)
+        return self.look()[name]
+
+
+@pytest.mark.parametrize("objects", [None, CALLS, CALLS + WINDOWS])
+def test_an_application_that_declares_nothing_keeps_the_meaning_of_its_release(tmp_path, objects):
+    car = SignalCar(tmp_path, objects)
+    for change in OF_INPUTS + OF_OUTPUTS:
+        said = car.offer(**change)
+        assert (said.state, said.codes) == ("waiting", ReasonCode.UNFIT), change
+    respelt = {"units": ["mps", "°/s"], "target": AHEAD | {"unit": "degC"}}
+    assert car.offer(**respelt, hold_seconds={"Yaw": 9}).state == "in_use"
+
+
+def test_an_application_that_builds_any_windows_is_bound_only_to_the_outputs(tmp_path):
+    car = SignalCar(tmp_path, WINDOWS)
+    assert {car.offer(**change).state for change in OF_OUTPUTS} == {"waiting"}
+    assert {car.offer(**change).state for change in OF_INPUTS} == {"in_use"}
+
+
+def test_an_application_can_declare_a_rate_and_a_target_in_any_spelling(tmp_path):
+    car = SignalCar(tmp_path, [{"rate": 10, "target_unit": "degC", "units": ["m/s", "°/s"]}])
+    assert car.offer(rate=10, target=AHEAD | {"unit": "K"}).state == "waiting"
+    assert car.offer(rate=10).state == "in_use"
+
+
+def test_the_meaning_outlasts_a_rollback_to_no_model_and_a_restart(tmp_path):
+    car = SignalCar(tmp_path)
+    recall = Recall(releases=(("slope", car.first),))
+    car.order(recall)
+    car.look()
+    assert find_release(car.folder) is None
+    car.start()
+    assert car.offer(recall, rate=10).state == "waiting"
+    assert car.offer(recall).state == "in_use"
+
+
+@pytest.mark.parametrize("first", [None, {"signals": [], "units": [], "classes": []}])
+def test_what_the_active_release_does_not_declare_binds_nothing(tmp_path, first):
+    assert DeclaringCar(tmp_path, first=first).offer().state == "in_use"
+
+
 def test_an_application_without_the_old_interface_gets_no_shadow_and_passes_alone(car):
+    car.declare(OLD, NEW)
     car.offer()
     car.declare(NEW)
     assert find_release(car.folder).shadow() is None
@@ -78,6 +158,7 @@ def test_an_application_without_the_old_interface_gets_no_shadow_and_passes_alon
 
 
 def test_a_downgraded_application_gets_the_old_model_and_fails_nothing(car):
+    car.declare(OLD, NEW)
     car.offer()
     (car.folder / "interfaces.json").write_text(json.dumps([OLD]))
     for _ in range(9):
@@ -90,6 +171,7 @@ def test_a_downgraded_application_gets_the_old_model_and_fails_nothing(car):
 
 
 def test_a_trial_pauses_while_no_release_fits(car):
+    car.declare(OLD, NEW)
     car.offer()
     said = car.declare({"classes": ["other"]})[car.new]
     assert (said.state, said.codes) == ("in_use", ReasonCode.UNFIT)
@@ -97,6 +179,7 @@ def test_a_trial_pauses_while_no_release_fits(car):
 
 
 def test_a_rollback_never_activates_an_unfit_release_and_keeps_it_for_later(car):
+    car.declare(OLD, NEW)
     car.offer()
     car.declare(NEW)
     car.order(car.first, Recall(releases=(("slope", car.new),)))
@@ -111,6 +194,21 @@ def test_a_release_without_an_interface_fits_any_application(tmp_path):
     car = DeclaringCar(tmp_path, first=None)
     assert car.declare(OLD)[car.old].codes == 0
     assert car.offer().state == "waiting"
+
+
+@pytest.mark.parametrize("is_assigned", [False, True])
+def test_a_restarted_agent_activates_a_waiting_release_without_a_link(tmp_path, is_assigned):
+    run = Run(tmp_path / "assigned", Data(), key_holder_fingerprint=None)
+    run.start = lambda: None  # The broker never answers.
+    car = DeclaringCar(tmp_path / ("assigned" if is_assigned else "own"))
+    if not is_assigned:
+        run.choice, run.settings = None, car.settings.model_copy(update={"job": "slope"})
+    assert car.offer().state == "waiting"
+    stored = run.choice or StoredAssignment(car.settings, silent_logger())
+    stored.take(replace(stored.order, number=2, releases=(pack(car.second),)))
+    (car.folder / "interfaces.json").write_text("[{}]")
+    run.live(10)
+    assert whole_number(car.folder) == 2
 
 
 def write_pipe(path):
@@ -140,6 +238,7 @@ def test_a_damaged_file_holds_back_only_another_interface(car, damage, text):
 
 
 def test_a_damaged_file_does_not_prevent_a_rollback(car):
+    car.declare(OLD, NEW)
     car.offer()
     (car.folder / "interfaces.json").write_text("[")
     car.order(Recall(releases=(("slope", car.new),)))
@@ -195,6 +294,7 @@ def fail(car):
 
 
 def test_each_signed_retry_gives_one_more_trial(car):
+    car.declare(OLD, NEW)
     car.offer()
     fail(car)
     for forged in (again(car.second, 1, 0), again(car.second, 2, 1), again(car.second, 0)):
@@ -208,6 +308,7 @@ def test_each_signed_retry_gives_one_more_trial(car):
 
 
 def test_no_retry_undoes_a_recall(car):
+    car.declare(OLD, NEW)
     car.offer()
     car.order(Recall(releases=(("slope", car.new),)))
     car.look()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from hetertrain._task.names import Names
 from hetertrain_cloud.store.file_store import FileStore
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.protocol.signals.declaration import SignalInput
+from hetertrain_core.protocol.signals.units import is_respelt
 from hetertrain_core.releases import interface
 from hetertrain_core.releases.release import Manifest
 
@@ -37,23 +39,34 @@ def declare(exported: Path, names: Names) -> dict[str, Any]:
     return short
 
 
-def declared_differences(new: SignalInput | None, old: SignalInput | None) -> Iterator[str]:
-    """Name each part in which two declarations of signals differ."""
-    if new is None or old is None:
-        if new != old:
-            yield "it declares no signals" if new is None else "only it declares signals"
-        return
-    ours, theirs = new.model_dump(mode="json"), old.model_dump(mode="json")
-    for name in ours:
-        if ours[name] != theirs[name]:
-            yield f"{name} is {ours[name]} instead of {theirs[name]}"
+def spelt_like(
+    old: Names, names: Names, declared: SignalInput | None
+) -> tuple[Names, SignalInput | None]:
+    """Return an export's names and input with each unit as an ``old`` release has spelt it.
+
+    Vehicles compare two releases' inputs as texts, and so do applications in other languages.
+    """
+    spelt = dict(zip(old.signals, old.units, strict=True))
+    spelt.setdefault(old.target or "", old.target_unit or "")
+
+    def kept(signal: str, unit: str) -> str:
+        return spelt[signal] if signal in spelt and is_respelt(spelt[signal], unit) else unit
+
+    names = replace(names, units=tuple(map(kept, names.signals, names.units, strict=True)))
+    if declared is None:
+        return names, None
+    units, target = tuple(map(kept, declared.signals, declared.units, strict=True)), declared.target
+    target = target and target.model_copy(update={"unit": kept(target.signal, target.unit)})
+    return names, declared.model_copy(update={"units": units, "target": target})
 
 
-def name_differences(new: interface.Interface, old: Manifest) -> Iterator[str]:
-    """Name the changes to the names that an earlier release has, beyond those of its ``input``."""
-    keys = ("classes",) if old.input else interface.NAMES
-    known = {key: value for key in keys if (value := (old.interface or {}).get(key))}
-    return interface.differences(new, known)
+def declared_differences(
+    new: interface.Interface, declared: SignalInput | None, old: Manifest
+) -> Iterator[str]:
+    """Name each change to what an earlier release's task has declared about its model."""
+    bound = interface.binding(interface.whole_interface(old.interface, old.input))
+    known = {key: value for key, value in bound.items() if key not in interface.TENSORS}
+    return interface.differences(interface.whole_interface(new, declared), known)
 
 
 def file_differences(exported: Path, old: Manifest, files: FileStore) -> Iterator[str]:

@@ -32,6 +32,7 @@ class Fleet(Cloud):
             self.cars[index] = Car(folder)
         self.release("", OLD, share=1)
         self.play(2)
+        self.update(slice(None), OLD, NEW)
 
     def update(self, places, *interfaces):
         for car in list(self.cars.values())[places]:

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file, save
 
+from hetertrain._task.names import Names
 from hetertrain_bench.cost.inference import linear_graph
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.releases.released_versions import released_versions
@@ -199,6 +200,32 @@ def test_another_interface_is_refused_by_name_unless_the_user_insists(jobs, monk
         "release create next --version 7 --other-interface --watch 'mae <= current for 2h'"
     )
     assert "fleet-1 runs as the shadow" in ran.err
+
+
+@pytest.mark.slow
+def test_a_job_needs_the_same_consent_for_another_meaning_of_its_own_model(jobs, monkeypatch):
+    usual = {"signals": ["Oil", "Yaw"], "units": ["°C", "deg/s"], "rate": 1, "window": 3}
+    ahead = {"signal": "Heat", "unit": "°C", "horizon_seconds": 2}
+
+    def exports(**changes):
+        def export(_code, scratch, *_, on_input, on_names, **__):
+            on_input(given := SignalInput(**usual | {"target": ahead} | changes))
+            on_names(Names.of_input(given))
+            scratch.mkdir()
+            (scratch / "model.onnx").write_bytes(linear_graph(np.ones((3, 1))))
+            return scratch
+
+        monkeypatch.setattr(release_files, "export_task", export)
+
+    exports()
+    first = jobs.release("fleet")
+    for change in ({"signals": ["Yaw", "Oil"]}, {"target": ahead | {"unit": "K"}}):
+        exports(**change)
+        assert "--other-interface" in (ran := jobs.run("release create fleet --version 7")).err
+        assert ran.code
+    exports(units=["degC", "°/s"], target=ahead | {"unit": "celsius"})
+    respelt = jobs.release("fleet --version 7")
+    assert (respelt["interface"], respelt["input"]) == (first["interface"], first["input"])
 
 
 def test_a_group_that_gets_worse_is_named_and_can_block_the_release(jobs):
