@@ -6,9 +6,6 @@ import ssl
 from dataclasses import dataclass, field
 from pathlib import Path
 
-SESSION_EXPIRY_SECONDS = 0
-"""A session ends with its connection. The protocol requests again what a break has lost, and
-Mosquitto 2.0 uses freed memory after it has reloaded with an offline session."""
 KEEPALIVE_SECONDS = 29
 """A managed broker of 0.9.0 takes this value for the mark of a client that leaves no session."""
 QUIET_KEEPALIVE_SECONDS = 121
@@ -30,10 +27,6 @@ class Endpoint:
     """The certificates of the broker's own CA, which are trusted besides ``ca_file``."""
     certificate_file: str | None = None
     key_file: str | None = None
-    session_seconds: int = SESSION_EXPIRY_SECONDS
-    """How long the broker keeps our session when we are away."""
-    keeps_session: bool = False
-    """Resume the session that an earlier connection has left; False: start clean."""
     websocket_path: str | None = None
     """Set: MQTT over WebSocket at this path, for networks that pass nothing but HTTPS."""
     checks_host: bool = True
@@ -48,9 +41,9 @@ class Endpoint:
     @property
     def keepalive_seconds(self) -> int:
         """How long the connection may be silent. Web proxies often close one after a minute."""
-        if self.is_quiet and self.websocket_path is None and not self.session_seconds:
+        if self.is_quiet and self.websocket_path is None:
             return QUIET_KEEPALIVE_SECONDS
-        return KEEPALIVE_SECONDS + bool(self.session_seconds)
+        return KEEPALIVE_SECONDS
 
 
 def tls_context(endpoint: Endpoint) -> ssl.SSLContext | None:
@@ -84,6 +77,20 @@ def trust_of(endpoint: Endpoint) -> ssl.SSLContext | None:
     """Return whom a connection trusts, and no certificate of ours; None: it is without TLS."""
     if endpoint.ca_file is None:
         return None
-    context = ssl.create_default_context(cafile=endpoint.ca_file, cadata=endpoint.ca_pem)
+    context = client_context(endpoint.ca_file, endpoint.ca_pem)
     context.check_hostname = endpoint.checks_host
+    return context
+
+
+def client_context(ca_file: str | Path | None = None, ca_pem: str | None = None) -> ssl.SSLContext:
+    """Return a TLS context that trusts the CAs in a file and in a PEM text, or else the system's.
+
+    It checks chain, dates and host name. Unlike Python's default, it accepts certificates that lack
+    an extension such as ``keyUsage``, as those of ``openssl req -x509`` do.
+
+    Raises:
+        OSError: the file cannot be read, or has no certificate.
+    """
+    context = ssl.create_default_context(cafile=ca_file, cadata=ca_pem)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context

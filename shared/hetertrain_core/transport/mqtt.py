@@ -27,8 +27,6 @@ from typing import Any, Protocol
 
 import paho.mqtt.client as paho
 from paho.mqtt.enums import CallbackAPIVersion
-from paho.mqtt.packettypes import PacketTypes
-from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
@@ -253,8 +251,7 @@ class Connection(threading.Thread):
     def stop(self, timeout_seconds: float = 5.0) -> None:
         """Deliver what is queued, disconnect and end the thread, within ``timeout_seconds``."""
         deadline = time.monotonic() + timeout_seconds
-        ends_session = not self._endpoint.session_seconds
-        unsubscribes = ends_session and self.dialect.unsubscribes_first and self._is_ready
+        unsubscribes = self.dialect.unsubscribes_first and self._is_ready
         if unsubscribes:
             self.resubscribe(())
         while self._is_ready and time.monotonic() < deadline and not self._stopping.is_set():
@@ -369,8 +366,9 @@ class Connection(threading.Thread):
             self._endpoint.host,
             self._endpoint.port,
             keepalive=self._endpoint.keepalive_seconds,
-            clean_start=not self._endpoint.keeps_session,
-            properties=_expiry(self._endpoint.session_seconds),
+            # Without an expiry interval, the session ends with the connection. Mosquitto 2.0 uses
+            # freed memory after it has reloaded with an offline session.
+            clean_start=True,
         )
 
     def _opened(self, _client: Any, _data: Any, raw: Any) -> None:
@@ -696,13 +694,6 @@ class Connection(threading.Thread):
                 continue
         except BlockingIOError:
             return
-
-
-def _expiry(seconds: int) -> Properties:
-    """Tell the broker how long to keep our session after the connection's end."""
-    properties = Properties(PacketTypes.CONNECT)  # type: ignore[no-untyped-call]  # paho
-    properties.SessionExpiryInterval = seconds
-    return properties
 
 
 def _tcp(raw: Any) -> socket.socket:

@@ -76,7 +76,7 @@ def file_source(directory: Path, _broker: Mosquitto) -> Iterator[tuple[str, Say]
 
 @contextmanager
 def mqtt_source(_directory: Path, broker: Mosquitto) -> Iterator[tuple[str, Say]]:
-    endpoint = mqtt.Endpoint(host=broker.host, port=broker.port, client_id="bus", session_seconds=0)
+    endpoint = mqtt.Endpoint(host=broker.host, port=broker.port, client_id="bus")
     connection = mqtt.Connection(endpoint, (), lambda _: None)
     connection.start()
 

@@ -55,7 +55,6 @@ PROPERTIES = {
     "wills": Property(
         False, "a node that loses power counts as online until its heartbeat is overdue"
     ),
-    "sessions": Property(False, "nothing is lost, because nodes keep no session at the broker"),
     "retained_wildcards": Property(
         False, "after a restart, the cloud learns of each node only with its next heartbeat"
     ),

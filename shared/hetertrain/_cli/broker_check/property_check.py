@@ -34,8 +34,6 @@ PACKET_BYTES_MIN = 16 << 10
 """Chunks shrink to an announced limit, but orders and heartbeats are never split."""
 CLIENT_ID_CHARACTERS = 110
 """Of the longest that a part uses."""
-SESSION_SECONDS = 120
-"""A session that an interrupted check leaves behind expires after this."""
 NUM_WAITS = 6
 """One answer may take this part of the whole time."""
 DELETION_PAUSES_SECONDS = (0.0, 0.25, 1.0, 2.0)
@@ -90,7 +88,6 @@ class BrokerCheck:
             "large_frames": self._large_frames,
             "retained": self._retained,
             "takeover": self._takeover,
-            "sessions": self._sessions,
             "wills": self._will,
             "access_rules": self._publish_refusal,
             "subscribe_refusal": self._subscribe_refusal,
@@ -291,19 +288,6 @@ class BrokerCheck:
                 holds=end.is_final,
             ),
         }
-
-    def _sessions(self) -> Results:
-        kept = replace(self._new_endpoint(), keeps_session=True, session_seconds=SESSION_SECONDS)
-        frame = secrets.token_bytes(16)
-        with self._client(self._topic, endpoint=kept) as client:
-            self._drain(client)
-        with self._client() as publisher:
-            publisher.send(self._topic, frame)
-        with self._client(self._topic, endpoint=replace(kept, session_seconds=0)) as client:
-            self._drain(client)
-        found = "a message sent during a break"
-        holds = client.has(frame) is not None
-        return {"sessions": _judged(f"{found} arrived", f"{found} was lost", holds=holds)}
 
     def _will(self) -> Results:
         will = Outgoing(self._topic, secrets.token_bytes(16), retain=True)

@@ -63,7 +63,6 @@ class Site(Production):
             ca_file=str(self.rabbit.directory / "authority.crt"),
             certificate_file=str(file),
             key_file=str(key),
-            session_seconds=0,
         )
 
     def client(self, user: str, *hears: str, client_id: str = "") -> StepwiseClient:

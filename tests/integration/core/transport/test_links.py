@@ -10,7 +10,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import paho.mqtt.client as paho
 import pytest
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.properties import Properties
 
 from hetertrain_bench.cost import transfer
 from hetertrain_bench.harness import Bench
@@ -215,44 +218,34 @@ def test_topics_that_are_wanted_and_given_up_at_once_are_not_subscribed_to(
     assert sorted(received) == ["a", "c"]
 
 
-@pytest.mark.parametrize(
-    ("before", "after", "first"),
-    [
-        ({"session_seconds": 60}, {"keeps_session": True}, b"old"),
-        ({}, {"keeps_session": True}, b"new"),
-        ({"session_seconds": 60}, {}, b"new"),
-    ],
-)
-def test_a_broker_saves_up_nothing_for_a_session_that_is_not_kept(
-    broker: Mosquitto, before: dict, after: dict, first: bytes
-) -> None:
-    """The last case is an upgraded vehicle: its older agent has left a session."""
-    with ExitStack() as stack:
+def test_a_connection_leaves_no_session_and_resumes_none(broker: Mosquitto) -> None:
+    def visit() -> bool:
+        """Leave a session as an older agent does, and tell whether the broker had one."""
+        expiry = Properties(PacketTypes.CONNECT)
+        expiry.SessionExpiryInterval = 60
+        client = paho.Client(paho.CallbackAPIVersion.VERSION2, "n0", protocol=paho.MQTTv5)
+        found: list[bool] = []
+        client.on_connect = lambda _client, _data, flags, *_: found.append(flags.session_present)
+        client.connect(broker.host, broker.port, clean_start=False, properties=expiry)
+        wait_until(lambda: client.loop(0.1) or found, "the broker's answer")
+        client.subscribe("versions", qos=1)
+        client.publish("versions", b"old", qos=1)
+        client.disconnect()
+        return found[0]
 
-        def connect(client_id: str, topic: str, **settings: Any) -> tuple[mqtt.Connection, Any]:
-            endpoint = mqtt.Endpoint(
-                host=broker.host, port=broker.port, client_id=client_id, **settings
-            )
-            events: queue.Queue[mqtt.Event] = queue.Queue()
-            connection = mqtt.Connection(endpoint, (topic,), events.put)
-            connection.start()
-            stack.callback(connection.stop)
-            return connection, events
-
-        def frame(events: Any) -> bytes:
-            while not isinstance(event := events.get(timeout=WAIT_SECONDS), mqtt.Received):
-                continue
-            return event.frame
-
-        node, events = connect("n0", "versions", **before)
-        assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Connected)
-        node.stop()
-        other, events = connect("other", "versions")
-        other.publish((Outgoing("versions", b"old"),))
-        assert frame(events) == b"old"
-        node, events = connect("n0", "else", **after)
+    assert (visit(), visit()) == (False, True)
+    events: queue.Queue[mqtt.Event] = queue.Queue()
+    endpoint = mqtt.Endpoint(host=broker.host, port=broker.port, client_id="n0")
+    node = mqtt.Connection(endpoint, ("else",), events.put)
+    node.start()
+    try:
         node.publish((Outgoing("else", b"new"),))
-        assert frame(events) == first
+        while not isinstance(event := events.get(timeout=WAIT_SECONDS), mqtt.Received):
+            continue
+    finally:
+        node.stop()
+
+    assert (event.frame, visit()) == (b"new", False)
 
 
 def test_a_slow_broker_keeps_the_farewell_of_a_node_and_not_its_will(broker: Mosquitto) -> None:
