@@ -10,13 +10,15 @@ from __future__ import annotations
 import ssl
 from typing import Any
 
+from hetertrain_core.transport.endpoint import client_context
+
 BROKER_NAME, SHARD_NAME = "Heter-Train broker", "Heter-Train cell"
 """The common names of brokers' certificates."""
 
 
 def api_context(authority_pem: str | None) -> ssl.SSLContext:
     """Return a TLS context that trusts this CA, or else the system's, but never a broker."""
-    context = ssl.create_default_context(cadata=authority_pem)
+    context = client_context(ca_pem=authority_pem)
     context.sslsocket_class, context.sslobject_class = _ApiSocket, _ApiTunnel
     return context
 

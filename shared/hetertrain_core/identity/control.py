@@ -24,6 +24,7 @@ from hetertrain_core.base.errors import ControlError, SettingsError
 from hetertrain_core.base.url_paths import check_path, url_path
 from hetertrain_core.identity.api_trust import api_context
 from hetertrain_core.storage.files import reserved_temporary, write_whole
+from hetertrain_core.transport.endpoint import client_context
 from hetertrain_core.transport.http.http_proxy import URL_ADVICE, proxy_for
 
 STORED_BYTES_PER_SECOND = 1 << 20
@@ -190,8 +191,11 @@ def http_client(
         SettingsError: that proxy's URL is malformed, or of a kind that cannot be used.
     """
     base = httpx2.URL(url)
-    proxy = proxy_for(base.raw_host.decode(), base.port or (80 if base.scheme == "http" else 443))
+    address = proxy_for(base.raw_host.decode(), base.port or (80 if base.scheme == "http" else 443))
     try:
+        has_tls = (address or "").lower().startswith("https:")
+        trust = client_context() if has_tls else None
+        proxy = httpx2.Proxy(address, ssl_context=trust) if address else None
         return httpx2.Client(
             base_url=base, verify=context, timeout=timeout_seconds, proxy=proxy, trust_env=False
         )

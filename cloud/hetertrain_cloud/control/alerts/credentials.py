@@ -98,9 +98,6 @@ def check_sso(plane: ControlPlane, transaction: Transaction) -> Iterator[Alert]:
 def check_certificates(plane: ControlPlane, now: datetime) -> Iterator[Alert]:
     """Yield the alerts about the fleet CA and the certificates of cloud and brokers."""
     yield from certificate_alerts(plane.authority.expires_at, plane.own_expiries(), now)
-    if lacks := ", ".join(plane.authority.lacks):
-        text = f"The fleet's authority lacks {lacks}, so Python 3.13 and newer refuse it."
-        yield raised("authority_incomplete", text)
     if plane.renewal_error:
         yield raised("renewal_failed", f"A certificate was not renewed: {plane.renewal_error}.")
     for name, presented in plane.broker_certificates().items():

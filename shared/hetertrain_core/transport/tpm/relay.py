@@ -41,6 +41,7 @@ class TlsRelay:
         """Verify the server, and prove that this machine has the key."""
         order = self._order
         context = ssl.create_default_context(cafile=order["ca_file"], cadata=order.get("ca_pem"))
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # ``client_context`` explains this.
         context.check_hostname = order["checks_host"]
         self.is_using_tpm = True
         self._load_provider()

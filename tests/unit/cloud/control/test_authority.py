@@ -43,11 +43,11 @@ def test_an_authority_with_another_form_of_key_identifier_is_found(tmp_path: Pat
     assert passes_strictly(authority, tmp_path)
 
 
-def test_an_authority_without_key_usage_is_named_and_completed(tmp_path: Path) -> None:
+def test_an_authority_without_key_usage_is_completed(tmp_path: Path) -> None:
     authority = foreign(tmp_path, COMPLETE[0], "subjectKeyIdentifier=hash")
-    assert (authority.lacks, passes_strictly(authority, tmp_path)) == (["keyUsage"], False)
+    assert not passes_strictly(authority, tmp_path)
     authority.extend(utc_now())
-    assert (authority.lacks, passes_strictly(authority, tmp_path)) == ([], True)
+    assert passes_strictly(authority, tmp_path)
 
 
 @pytest.mark.parametrize("extension", ["basicConstraints=CA:FALSE", "keyUsage=digitalSignature"])

@@ -91,20 +91,9 @@ class Authority:
                 f"{path} may not sign certificates: it needs CA:TRUE and keyCertSign"
             )
 
-    @property
-    def lacks(self) -> list[str]:
-        """The extensions without which strict clients, as from Python 3.13 on, refuse us."""
-        has = {type(each.value): each.critical for each in self._certificate.extensions}
-        needed = {
-            "critical basicConstraints": has.get(x509.BasicConstraints, False),
-            "keyUsage": x509.KeyUsage in has,
-            "subjectKeyIdentifier": x509.SubjectKeyIdentifier in has,
-        }
-        return [name for name, is_there in needed.items() if not is_there]
-
     def extend(self, now: datetime) -> None:
-        """Sign our own certificate again, for ``OWN_DAYS`` and with what it ``lacks``. Name and key
-        stay, so all that we issue is good under both; the old one is kept beside it.
+        """Sign our own certificate again, for ``OWN_DAYS`` and with all usual extensions. Name and
+        key stay, so all that we issue is good under both; the old one is kept beside it.
 
         Raises:
             CredentialError: another authority has issued it.

@@ -14,6 +14,7 @@ from hetertrain_cloud.control.access.pki.authority import Authority
 from hetertrain_cloud.control.sso_settings import SsoSettings
 from hetertrain_core.base.config import read_text
 from hetertrain_core.base.errors import SettingsError, install_advice
+from hetertrain_core.transport.endpoint import client_context
 
 if TYPE_CHECKING:
     from hetertrain_cloud.control.access.sso.provider import Provider
@@ -80,6 +81,6 @@ def _client_secret(settings: SsoSettings) -> str | None:
 
 def _tls_context(settings: SsoSettings) -> ssl.SSLContext:
     try:
-        return ssl.create_default_context(cafile=settings.sso_ca_file)
+        return client_context(settings.sso_ca_file)
     except OSError as error:
         raise SettingsError(f"cannot use sso_ca_file {settings.sso_ca_file}: {error}") from error
