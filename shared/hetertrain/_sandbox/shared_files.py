@@ -16,6 +16,8 @@ from functools import cache
 from multiprocessing import resource_sharer
 from typing import Any
 
+from hetertrain_core.base.startup import fork_by_default
+
 TOKEN_BYTES = 16
 ANSWER_SECONDS = 600.0
 
@@ -84,8 +86,7 @@ class _InSpawnedChildren:
 def share_without_connecting() -> _InSpawnedChildren:
     """From now on, this process and its children pass descriptors without connecting."""
     resource_sharer.DupFd = SharedFile  # type: ignore[misc, assignment]
-    if multiprocessing.get_all_start_methods()[0] == "forkserver":
-        multiprocessing.set_start_method("fork", force=True)
+    fork_by_default()  # A worker of a fork server would have to connect to it.
     inherited = _InSpawnedChildren()
     multiprocessing.current_process()._config[__name__] = inherited  # type: ignore[attr-defined]
     return inherited

@@ -84,3 +84,22 @@ def test_workers_share_memory_files_without_connecting_and_without_a_copy(tmp_pa
     sandbox = Sandbox(code=code, reads=(), scratch=tmp_path / "scratch", connects=False)
     command = python_command(sandbox, "sharing")
     assert subprocess.check_output(command, timeout=WAIT_SECONDS).split() == [b"0", b"0"]
+
+
+CHOOSING = """
+import multiprocessing
+import sys
+
+if sys.argv[1:]:
+    multiprocessing.set_start_method(sys.argv[1])
+print(multiprocessing.get_start_method())
+"""
+
+
+def test_workers_are_forked_unless_the_task_chooses_a_start_method(tmp_path):
+    (code := tmp_path / "code").mkdir()
+    (code / "choosing.py").write_text(CHOOSING)
+    sandbox = Sandbox(code=code, reads=(), scratch=tmp_path / "scratch", connects=False)
+    for chosen, used in (((), b"fork"), (("spawn",), b"spawn")):
+        command = python_command(sandbox, "choosing", *chosen)
+        assert subprocess.check_output(command, timeout=WAIT_SECONDS).strip() == used
