@@ -37,6 +37,10 @@ FROM tools AS libraries
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 COPY --from=requirements /source/torch.txt ./
 RUN pip install ${TORCH_INDEX:+--extra-index-url ${TORCH_INDEX}} -r torch.txt
+# zstd has no wheel for ARM. The compiler stays in this stage.
+RUN apt-get update \
+ && apt-get install -y --no-install-recommends gcc libc6-dev \
+ && rm -rf /var/lib/apt/lists/*
 COPY --from=requirements /source/hetertrain.txt /source/constraints.txt ./
 RUN pip install -c constraints.txt -r hetertrain.txt
 
