@@ -34,6 +34,8 @@ from hetertrain_core.base.errors import TableError
 
 KEPT_BYTES_MAX = 256 << 20
 """The memory for tables that a process has read, and may read again."""
+KEYS_MAX = 2_000_000
+"""The most distinct keys in a column of ``is_held_out``, which hashes each of them."""
 _SPLITS_MAX = 8
 """A table keeps so many masks of ``is_held_out`` between calls."""
 _PARSED_CELLS_MAX = 12_000_000
@@ -205,6 +207,9 @@ class Table:
 
         Returns:
             A mask of the shape ``(rows,)``.
+
+        Raises:
+            TableError: the column has more than 2 million distinct keys.
         """
         return self._of_rows(self._source.split(self._source.columns.index(name), share)).copy()
 
@@ -337,7 +342,12 @@ class _Source:
     def split(self, index: int, share: float) -> NDArray[np.bool_]:
         """Tell for each row whether its key in a column is held out."""
         if (mask := self._splits.get((index, share))) is None:
-            mask = self.coded(index).map(partial(is_held_out, share=share), bool)
+            if len((keys := self.coded(index)).distinct) > KEYS_MAX:
+                raise TableError(
+                    f"{self.columns.path}: {self.columns.names[index]!r} has more than "
+                    f"{KEYS_MAX:,} keys: split by a column of trips or days"
+                )
+            mask = keys.map(partial(is_held_out, share=share), bool)
             self._splits = dict([*self._splits.items(), ((index, share), mask)][-_SPLITS_MAX:])
         return mask
 

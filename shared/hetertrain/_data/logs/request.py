@@ -23,6 +23,7 @@ from hetertrain._data.logs.resampling import VALUES_MAX, parts_of, resample
 from hetertrain._data.logs.samples import LogSamples, SampleSpan, TripSamples, encoded, reaches
 from hetertrain._data.logs.tabular.table_options import TableOptions
 from hetertrain._data.logs.trips import Trip
+from hetertrain._data.signals.dbc import dbc_content
 from hetertrain._data.skipped import Skipped
 from hetertrain_core.base.errors import LogError, SettingsError, SignalError, TableError
 from hetertrain_core.protocol.signals.names import SIGNALS_MAX
@@ -138,7 +139,7 @@ class TripsRequest:
     def identity(self) -> object:
         """Return all that a file's rows depend on beside its content and its ``context``."""
         databases = [
-            (each.stem, hashlib.sha256(each.read_bytes()).hexdigest()) for each in self.dbc
+            (each.stem, hashlib.sha256(dbc_content(each)).hexdigest()) for each in self.dbc
         ]
         return (
             self.names,

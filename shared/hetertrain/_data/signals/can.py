@@ -9,7 +9,7 @@ from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
-from hetertrain._data.signals.dbc import read_dbc
+from hetertrain._data.signals.dbc import dbc_content, read_dbc
 from hetertrain._data.signals.validity import is_invalid_choice
 from hetertrain_core.protocol.signals.names import Origin
 from hetertrain_core.protocol.signals.timing import default_hold
@@ -179,7 +179,7 @@ _cached_catalog = lru_cache(maxsize=8)(Catalog)
 
 def load_catalog(path: Path) -> Catalog:
     """Read a DBC file; raises ``OSError``, or ``SettingsError`` if it is not one."""
-    return _cached_catalog(path, path.read_bytes())
+    return _cached_catalog(path, dbc_content(path))
 
 
 def _has_destination(identifier: int) -> bool:

@@ -10,6 +10,10 @@ from typing import Any, NamedTuple
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.base.text import encoding_of, printable
 
+BYTES_MAX, MESSAGES_MAX, SIGNALS_MAX = 32 << 20, 10_000, 100_000
+"""The limits of one file. The whole of J1939 has about 2,000 messages and 12,000 signals."""
+_MESSAGE = re.compile(r'\bBO_\s++\w++\s++[^\s:"]++\s*+:')
+_SIGNAL = re.compile(r'\bSG_\s++[^\s:"]++\s*+\w*+\s*+:\s*+\d++\s*+\|')
 _MULTIPLEXED = re.compile(r"^[ \t]*SG_\s+\w+\s+(?!M\b)\w+\s*:", re.MULTILINE)
 
 
@@ -22,16 +26,40 @@ class Dbc(NamedTuple):
     """A sentence for each line that was repaired or left out, with file name and line number."""
 
 
+def dbc_content(path: Path) -> bytes:
+    """Return the bytes of a DBC file.
+
+    Raises:
+        OSError: it cannot be read.
+        SettingsError: it has more than ``BYTES_MAX`` bytes.
+    """
+    with path.open("rb") as file:
+        content = file.read(BYTES_MAX + 1)
+    if len(content) > BYTES_MAX:
+        raise _too_large(path, f"{BYTES_MAX >> 20} MiB")
+    return content
+
+
+def _too_large(path: Path, limit: str) -> SettingsError:
+    return SettingsError(f"{path} has more than {limit}: keep only the messages that you need")
+
+
 @lru_cache(maxsize=8)
 def read_dbc(path: Path, content: bytes) -> Dbc:
     """Parse the ``content`` of the DBC file at ``path``.
 
     Raises:
-        SettingsError: it is not a DBC file.
+        SettingsError: it is not a DBC file, or exceeds ``MESSAGES_MAX`` or ``SIGNALS_MAX``.
     """
     from cantools import database
 
     text, reason = _text(content), ""
+    for pattern, most, noun in (
+        (_MESSAGE, MESSAGES_MAX, "messages"),
+        (_SIGNAL, SIGNALS_MAX, "signals"),
+    ):
+        if sum(1 for _ in pattern.finditer(text)) > most:
+            raise _too_large(path, f"{most:,} {noun}")
     try:
         loaded: Any = database.load_string(text, "dbc", strict=False)
     except database.errors.Error as error:

@@ -8,7 +8,7 @@ import pytest
 from pyarrow import parquet
 
 from hetertrain import is_held_out, read_columns, read_table
-from hetertrain._data import recent_files
+from hetertrain._data import recent_files, table_arrays
 from hetertrain._data.recent_files import RecentFiles
 from hetertrain_core.base.errors import ColumnError, TableError
 
@@ -100,3 +100,11 @@ def test_the_memory_is_bounded_and_keeps_what_was_used_last(path):
         size = 300_000 if key == "D" else 100_000
         recent.get(path, key, lambda key=key, size=size: reads.append(key) or bytes(size))
     assert "".join(reads) == "abcbDD"
+
+
+def test_a_split_takes_a_limited_number_of_keys(path, monkeypatch):
+    monkeypatch.setattr(table_arrays, "KEYS_MAX", 3)
+    assert len(read_columns(path).is_held_out("trip")) == 3
+    monkeypatch.setattr(table_arrays, "KEYS_MAX", 2)
+    with pytest.raises(TableError, match="'trip'"):
+        read_columns(path).is_held_out("trip", 0.5)

@@ -1,10 +1,13 @@
 """A DBC file is used apart from its faulty lines, and each of those is named."""
 
 import re
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from hetertrain import read_log, read_trips
+from hetertrain._data.signals import dbc
 from hetertrain._data.signals.dbc import read_dbc
 from hetertrain_core.base.errors import SettingsError
 
@@ -110,3 +113,27 @@ def test_a_file_from_windows_is_sound(encoding):
 def test_another_kind_of_file_is_refused(text):
     with pytest.raises(SettingsError, match="is not a DBC file"):
         read(text)
+
+
+@pytest.mark.parametrize(
+    ("line", "count"),
+    [
+        ("BO_ 1 M: 8 X\n", dbc.MESSAGES_MAX + 1),
+        ('SG_ S m1 : 0|8@1+ (1,0) [0|0] "" X ', dbc.SIGNALS_MAX + 1),
+        (" ", dbc.BYTES_MAX + 1),
+    ],
+)
+def test_a_file_beyond_a_limit_is_refused_before_it_is_parsed(tmp_path, monkeypatch, line, count):
+    monkeypatch.delattr("cantools.database.load_string")
+    (file := tmp_path / "car.dbc").write_text(SOUND + line * count)
+    (log := tmp_path / "a.log").write_text("(1700000000.0) can0 100#0102030405060708\n")
+    for reader in (partial(read_log, log), partial(read_trips, tmp_path, rate=1)):
+        with pytest.raises(SettingsError, match=r"car\.dbc has more than") as error:
+            reader(signals=["Speed"], dbc=file)
+        assert error.value.code == "settings_invalid"
+
+
+def test_comments_and_attributes_do_not_count_as_messages_or_signals(monkeypatch):
+    monkeypatch.setattr(dbc, "MESSAGES_MAX", 4)  # A comment quotes a fourth message.
+    monkeypatch.setattr(dbc, "SIGNALS_MAX", 7)
+    assert read(SOUND + 'CM_ SG_ 256 Speed "a: b";\nCM_ BO_ 3 "c: d";\n' * 9)[1] == []
