@@ -69,12 +69,13 @@ def run_vehicle(arguments: argparse.Namespace) -> int:
         if agent.needs_driver_switch:
             raise SettingsError(f"{settings.job} is a private job: {NO_PRIVATE_LOOP}")
         return 0
-    if not settings.job:
+    if settings.takes_assignment:
         return _work_as_assigned(settings)
     if settings.task is None:
         raise SettingsError(
             "vehicle needs task: give --task, HETERTRAIN_VEHICLE_TASK, or task in [vehicle] of "
-            "hetertrain.toml; or train in a loop of your own with hetertrain.join"
+            "hetertrain.toml; or train in a loop of your own with hetertrain.join. Only an "
+            "enrolled vehicle gets the task from its job"
         )
     return _work_on_own_job(settings)
 
@@ -194,7 +195,7 @@ def run_inspect(arguments: argparse.Namespace) -> int:
     statistics = disclosure.describe(arguments.settings)
     if arguments.statistics:
         return _inspect_statistics(arguments, privacy, statistics)
-    choice = None if arguments.settings.job else JobChoice.of_agent(arguments.settings)
+    choice = JobChoice.of_agent(arguments.settings)
     settings = arguments.settings if choice is None else choice.settings()
     if not arguments.json and settings.may_have_recordings:
         _show_recordings(arguments)  # First: a task that still waits for them fails below.

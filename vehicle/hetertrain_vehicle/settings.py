@@ -60,7 +60,9 @@ class VehicleSettings(SignalSettings, BrokerSettings):
     is_partial: ClassVar[bool] = False
     is_strict: ClassVar[bool] = True
 
-    job: str = Field("", description="the job to work on; unset: the control plane assigns one")
+    job: str = Field(
+        "", description="the only job to work on; unset: the control plane assigns one"
+    )
     accept_jobs: tuple[str, ...] = Field(
         ("*",), description="jobs that the control plane may assign, as patterns with * and ?"
     )
@@ -341,6 +343,24 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         if self.is_pinned and self.shares_verdicts:
             return self.predict_signals or ()
         return super().allowed_for_models
+
+    @property
+    def takes_assignment(self) -> bool:
+        """Whether an assignment decides what the agent trains. If ``job`` is set without ``task``,
+        an enrolled vehicle gets that job's task and code from there.
+        """
+        return not self.job or (self.task is None and self.authority_file is not None)
+
+    def unassigned(self) -> Self:
+        """Return the settings before any assignment, in which ``job`` is the only accepted one.
+
+        Raises:
+            SettingsError: ``job`` is not a valid name.
+        """
+        if not self.job:
+            return self
+        accepted = (topics.check_name("job", self.job),)
+        return self.model_copy(update={"job": "", "accept_jobs": accepted})
 
     def assigned(self, wanted: WantedJob) -> Self:
         """Return the settings for a job that the control plane names; the owner's task stays."""

@@ -102,3 +102,16 @@ def test_jobs_of_equal_priority_train_side_by_side(fleet: Production) -> None:
     split = fleet.json("job", "status", "right")["split"]
     parts = {each["job"]: each["vehicles"] for each in split}
     assert sorted((parts["every-left"], parts["right"])) == [1, 2]
+
+
+def test_a_vehicle_with_a_fixed_job_and_no_task_trains_that_jobs_task(fleet: Production) -> None:
+    fleet.create_job("minor", priority=0, **PACE)
+    settings, labels = str(fleet.enrol("car-3")), ("--labels", "index=0", "--labels", "of=3")
+    fleet.spawn("car-3", "vehicle", "--config", settings, "--job", "minor", *labels)
+
+    wait_until(
+        lambda: fleet.processes["car-3"].poll() is not None or "car-3" in jobs_of(fleet),
+        "its start",
+    )
+    assert fleet.processes["car-3"].poll() is None, fleet.logs("car-3")
+    wait_until(lambda: jobs_of(fleet)["car-3"] == ("minor", "training"), "its training")

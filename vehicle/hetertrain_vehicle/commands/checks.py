@@ -53,7 +53,7 @@ SLOW = (
     "the machine is slow or busy, or the code waits there: try again when it is idle; a trainer "
     "may take trainer_load_seconds"
 )
-TASK_SETTINGS = frozenset({"job", "task", "labels", "seed"})
+TASK_SETTINGS = frozenset({"job", "accept_jobs", "task", "labels", "seed"})
 CELL_SETTINGS = frozenset({"depot", "cell", "cells"})
 UNIT = "hetertrain-vehicle.service"
 OR_INSTALL = "or install the task on the vehicle and set task, which needs no sandbox"
@@ -75,11 +75,10 @@ def vehicle_checks(settings: VehicleSettings) -> list[DoctorCheck]:
         SettingsError: settings do not go together.
     """
     settings = _with_agents_flags(settings)
-    is_assigned = not settings.job or settings.fleet_key is not None
-    takes_code = settings.fleet_key is not None and not settings.job and not settings.task
-    choice = None
-    if not settings.job:
-        choice = JobChoice.of_agent(settings)
+    choice = JobChoice.of_agent(settings)
+    is_assigned = choice is not None or settings.fleet_key is not None
+    takes_code = settings.fleet_key is not None and choice is not None and not settings.task
+    if choice is not None:
         settings = choice.settings()
     sandbox = settings.sandbox(None) if takes_code or settings.needs_sandbox else None
     cell, endpoint = used_broker(settings)

@@ -1,5 +1,5 @@
-"""Which job a vehicle works on that has none in its settings: the most important of those that the
-control plane wants it for, unless its owner or the machine is against it.
+"""Which job an assigned vehicle works on: the most important of those that the control plane wants
+it for, unless its owner or the machine is against it.
 
 What the control plane said last is kept on the disk. So a vehicle goes on with its job after a
 start without a link, and takes no old order that is sent again.
@@ -74,7 +74,7 @@ class JobChoice(StoredAssignment):
     """One vehicle's choice among the jobs that it is wanted for; the agent's thread owns it."""
 
     def __init__(self, settings: VehicleSettings, log: Logger) -> None:
-        super().__init__(settings, log)
+        super().__init__(settings.unassigned(), log)
         self._failed: dict[str, str] = {}
         """Jobs whose task cannot be trained here, and why, until there is another order."""
         self._postponed: Counter[str] = Counter()
@@ -230,11 +230,18 @@ class JobChoice(StoredAssignment):
         self._choose()
 
     @classmethod
-    def of_agent(cls, settings: VehicleSettings) -> JobChoice:
+    def of_agent(cls, settings: VehicleSettings) -> JobChoice | None:
         """Return the agent's choice in another process. The packages that it has declined stay so,
         unless they or their libraries have been installed since.
+
+        The result is None if the settings name a job, and no assignment provides its task.
         """
+        if not settings.takes_assignment:
+            return None
         choice = cls(settings, silent_logger())
+        with_tasks = [each.job for each in choice.order.jobs if each.task]
+        if settings.job and settings.job not in with_tasks:
+            return None
         choice._recall_declined()
         return choice
 

@@ -12,7 +12,9 @@ BY_PHRASE = {
         "set `fleet_key` to the fleet key's fingerprint in the table `[vehicle]` of the node's "
         f"settings, and restart its agent; {FINGERPRINT_SOURCE}"
     ),
-    "its owner accepts only ": "add the job to `accept_jobs` in the node's settings",
+    "its owner accepts only ": (
+        "add the job to `accept_jobs` in the node's settings, and leave its `job` unset"
+    ),
     "does not accept the publisher": "add the publisher to `accept_publishers` in its settings",
     "trusted_tasks": "add the task to `trusted_tasks` in the node's settings, or upload its code",
     "record_signals": "add the job's signals to `record_signals` in the node's settings",

@@ -19,7 +19,9 @@ from hetertrain_core.releases.packages.packages import (
     publish,
 )
 from hetertrain_vehicle import cli
+from hetertrain_vehicle.releases.assignment import JobChoice
 from hetertrain_vehicle.releases.trust import check_trust
+from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.assignments import choice, order, taken
 from tests.support.nodes.publishers import ANNA, FINGERPRINT, FLEET, LIST, STRANGER
 
@@ -139,3 +141,21 @@ def test_each_fleet_key_counts_its_own_lists_of_publishers(tmp_path):
     check(STRANGER, 2)
     with pytest.raises(CredentialError, match="outdated"):
         check(STRANGER, 1)
+
+
+def test_a_fixed_job_without_a_task_takes_only_that_jobs_code_into_the_sandbox(
+    tmp_path: Path,
+) -> None:
+    owner = {"fleet_key": FINGERPRINT, "allow_weak_sandbox": True, "authority_file": "ca.crt"}
+    made = choice(tmp_path, job="steer", accept_jobs=("other",), **owner)
+    given = VehicleSettings(node="car-1", state_directory=tmp_path, job="steer", **owner)
+    made.take(order(1, "other", package="a" * 64, task="task:Task"))
+    assert (taken(made), made.settings().job, JobChoice.of_agent(given)) == (None, "", None)
+
+    made.take(order(2, "other", "steer", package="a" * 64, task="task:Task"))
+
+    for each in (made, JobChoice.of_agent(given)):
+        assert (taken(each), each.lacks, each.is_sandboxed) == ("steer", "a" * 64, True)
+    assert JobChoice.of_agent(given.model_copy(update={"task": "own:Task"})) is None
+    made.take(order(3, "steer", task=""))
+    assert JobChoice.of_agent(given) is None, "its owner trains in a loop of their own"
