@@ -95,7 +95,7 @@ def test_releases_hold_their_invariants_under_all_faults():
     assert counts.keys() >= {
         *("power cuts between disk effects", "writes to a full disk", "flipped bits"),
         *("releases during a trial", "late enrolments", "restores", "automatic take-backs"),
-        "shadows in cars",
+        *("shadows in cars", "ticks with a superseded release"),
     }
 
 

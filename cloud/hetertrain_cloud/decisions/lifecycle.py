@@ -2,13 +2,13 @@
 
 ::
 
-    exporting -> unsigned -> [waiting_for_approval] -> rolling_out -> complete
-        '-> failed <-'            ^       '-> shadow        '-----------'-> taken_back
+    exporting -> unsigned -> [waiting_for_approval] -> rolling_out -> complete ---.
+        '-> failed <-'            ^       '-> shadow        '-> superseded -> taken_back
                                   '-------------'
 
 A shadow is signed and approved twice: to run beside the active model, and for its promotion.
 ``TRANSITIONS`` is complete; the diagram leaves out that a release can be taken back in any phase
-until it has ended.
+until it has ended, and superseded in any phase while it is under way.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ class Phase(StrEnum):
     SHADOW = "shadow"
     ROLLING_OUT = "rolling_out"
     COMPLETE = "complete"
+    SUPERSEDED = "superseded"
     TAKEN_BACK = "taken_back"
     FAILED = "failed"
 
@@ -45,11 +46,13 @@ class PhaseCause(Enum):
     ROLLOUT_BEGUN = auto()
     STAGE_ENDED = auto()
     LAST_STAGE_ENDED = auto()
+    SUPERSEDED = auto()
     TAKEN_BACK = auto()
 
 
-OFFERED = (Phase.ROLLING_OUT, Phase.COMPLETE)
-"""In these phases, vehicles may activate the release."""
+OFFERED = (Phase.ROLLING_OUT, Phase.COMPLETE, Phase.SUPERSEDED)
+"""In these phases, vehicles may run the release, unless it is retired. One that is superseded
+before its rollout has begun is retired at once."""
 UNDER_WAY = (
     Phase.EXPORTING,
     Phase.UNSIGNED,
@@ -57,33 +60,35 @@ UNDER_WAY = (
     Phase.SHADOW,
     Phase.ROLLING_OUT,
 )
-"""A model has at most one release in these phases."""
+"""In these phases, a later release for the same vehicles supersedes it when that one begins."""
 ENDED = (Phase.TAKEN_BACK, Phase.FAILED)
 """No transition leaves these phases."""
 
 _APPROVAL = {PhaseCause.APPROVAL_REQUESTED: Phase.WAITING_FOR_APPROVAL}
 _BEGINNINGS = {PhaseCause.SHADOW_BEGUN: Phase.SHADOW, PhaseCause.ROLLOUT_BEGUN: Phase.ROLLING_OUT}
 _TAKE_BACK = {PhaseCause.TAKEN_BACK: Phase.TAKEN_BACK}
+_ENDS = {PhaseCause.SUPERSEDED: Phase.SUPERSEDED, **_TAKE_BACK}
 TRANSITIONS: Mapping[Phase, Mapping[PhaseCause, Phase]] = {
     Phase.EXPORTING: {
         PhaseCause.EXPORTED: Phase.UNSIGNED,
         PhaseCause.EXPORT_FAILED: Phase.FAILED,
-        **_TAKE_BACK,
+        **_ENDS,
     },
     Phase.UNSIGNED: {
         PhaseCause.FILE_REFUSED: Phase.FAILED,
         **_APPROVAL,
         **_BEGINNINGS,
-        **_TAKE_BACK,
+        **_ENDS,
     },
-    Phase.WAITING_FOR_APPROVAL: {**_BEGINNINGS, **_TAKE_BACK},
-    Phase.SHADOW: {**_APPROVAL, PhaseCause.ROLLOUT_BEGUN: Phase.ROLLING_OUT, **_TAKE_BACK},
+    Phase.WAITING_FOR_APPROVAL: {**_BEGINNINGS, **_ENDS},
+    Phase.SHADOW: {**_APPROVAL, PhaseCause.ROLLOUT_BEGUN: Phase.ROLLING_OUT, **_ENDS},
     Phase.ROLLING_OUT: {
         PhaseCause.STAGE_ENDED: Phase.ROLLING_OUT,
         PhaseCause.LAST_STAGE_ENDED: Phase.COMPLETE,
-        **_TAKE_BACK,
+        **_ENDS,
     },
     Phase.COMPLETE: _TAKE_BACK,
+    Phase.SUPERSEDED: _TAKE_BACK,
     Phase.TAKEN_BACK: {},
     Phase.FAILED: {},
 }

@@ -313,6 +313,8 @@ def _release_lines(release: ReleaseStory, warnings: Iterable[str]) -> Iterator[L
     origin, field = release.origin, release.field
     evaluation, headline = origin.evaluation, origin.headline
     yield "Reason", release.reason
+    if release.state == Phase.SUPERSEDED and not release_text.is_replaced(release):
+        yield "", release_text.STILL_RUN
     yield "Unfit", release_text.unfit(release)
     yield "Result", release.aftermath
     yield "Confirmed", release_text.confirmation(release)

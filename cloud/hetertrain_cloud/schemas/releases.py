@@ -152,11 +152,11 @@ class ReleaseShown(Body):
     version: int
     state: str = Field(
         description="exporting, unsigned, waiting_for_approval, shadow, rolling_out, complete, "
-        "taken_back or failed",
+        "superseded, taken_back or failed",
         examples=["rolling_out"],
     )
     state_at: datetime = Field(description="since when")
-    reason: str = Field(description="why it was rolled back, or failed")
+    reason: str = Field(description="why it was rolled back or superseded, or failed")
     labels: dict[str, str]
     shares: list[float] = Field(description="of the vehicles, stage by stage")
     stage: int = Field(description="the current stage; 0: the first")

@@ -49,6 +49,7 @@ HARMED_SHARE = 0.05
 few vehicles of a large fleet there, and only a part of a harmed tenth has a clear result."""
 NAMES_SHOWN = 12
 NO_RULE = "none, so nothing watches this release"
+STILL_RUN = "Vehicles that run it keep it until a later release reaches them."
 PERIODS = {"shadow": "As a shadow", "canary": "As a canary"}
 UNVERIFIED = "not verified"
 BEFORE_EXPORT = "measured before the export"
@@ -59,6 +60,7 @@ TONES: dict[str, Tone] = {
     Phase.SHADOW: "busy",
     Phase.ROLLING_OUT: "busy",
     Phase.COMPLETE: "good",
+    Phase.SUPERSEDED: "quiet",
     Phase.TAKEN_BACK: "bad",
     Phase.FAILED: "bad",
 }
@@ -84,13 +86,14 @@ _CHANGES = {
 
 
 def is_replaced(release: ReleaseShown | ReleaseInUse) -> bool:
-    """Tell whether later releases have taken a complete release's place in all its vehicles."""
-    return release.state == Phase.COMPLETE and release.field.state == "ended"
+    """Tell whether later releases have taken a release's place in all its vehicles."""
+    return release.state in (Phase.COMPLETE, Phase.SUPERSEDED) and release.field.state == "ended"
 
 
 def phase(release: ReleaseShown | ReleaseInUse) -> str:
     """Write a release's phase. The API calls a replaced release complete."""
-    return "replaced" if is_replaced(release) else label(release.state)
+    is_over = release.state == Phase.COMPLETE and is_replaced(release)
+    return "replaced" if is_over else label(release.state)
 
 
 def state(release: ReleaseShown) -> State:
@@ -164,7 +167,8 @@ def unfit(release: ReleaseShown) -> str:
 
 def can_retry(release: ReleaseShown) -> bool:
     """Tell whether vehicles have rolled back a release that is still on offer."""
-    return bool(release.worse) and release.state in OFFERED and release.field.state != "ended"
+    is_offered = release.state in (Phase.ROLLING_OUT, Phase.COMPLETE)
+    return bool(release.worse) and is_offered and release.field.state != "ended"
 
 
 def _interface_facts(release: ReleaseStory) -> dict[str, str]:

@@ -23,9 +23,11 @@ from hetertrain_cloud.console.widgets.elements import (
 from hetertrain_cloud.decisions.lifecycle import ENDED, OFFERED, UNDER_WAY, Phase
 from hetertrain_cloud.schemas.releases import Reach, ReleaseStory, StageEnded
 from hetertrain_cloud.text import release_text
-from hetertrain_cloud.text.release_text import VEHICLE_TONES, is_replaced
+from hetertrain_cloud.text.release_text import TONES, VEHICLE_TONES, is_replaced
 from hetertrain_core.releases.standing import Standing
 
+_STOPPED = (*ENDED, Phase.SUPERSEDED)
+"""In these phases, a rollout goes no further."""
 UNHEARD = "offered, no answer yet"
 LAST_REPORTS = (
     "These counts are from the vehicles' last reports. A vehicle that is offline, or behind an "
@@ -89,7 +91,7 @@ def parts(release: ReleaseStory, reach: Reach) -> list[Part]:
 
 
 def _is_over(release: ReleaseStory) -> bool:
-    return release.state in ENDED or is_replaced(release)
+    return release.state in _STOPPED or is_replaced(release)
 
 
 def _is_shadow(release: ReleaseStory) -> bool:
@@ -103,8 +105,8 @@ def steps(release: ReleaseStory) -> Iterator[CardStep]:
     origin, planned = release.origin, release.shares
     if origin.is_shadow:
         yield _shadow_step(release)
-    has_begun = release.state in OFFERED or (
-        release.state == Phase.TAKEN_BACK
+    has_begun = release.state in (Phase.ROLLING_OUT, Phase.COMPLETE) or (
+        release.state in (Phase.TAKEN_BACK, Phase.SUPERSEDED)
         and bool(release.num_vehicles)
         and not (origin.is_shadow and origin.promotion is None)
     )
@@ -115,7 +117,7 @@ def steps(release: ReleaseStory) -> Iterator[CardStep]:
         lines: tuple[str, ...] = (release_text.stage_share(share),)
         if not has_begun or index > release.stage:
             yield CardStep(
-                title, "not reached" if release.state in ENDED else "to come", "quiet", lines
+                title, "not reached" if release.state in _STOPPED else "to come", "quiet", lines
             )
             continue
         is_current = index == release.stage and release.state != Phase.COMPLETE
@@ -140,14 +142,14 @@ def _shadow_step(release: ReleaseStory) -> CardStep:
         offered = f"offered to {words.many(release.num_vehicles, 'vehicle')}"
         share = release_text.stage_share(release.shares[0])
         return CardStep("Shadow", "under way", "busy", (share, offered, lines[1]))
-    if release.state in ENDED:
-        return CardStep("Shadow", words.label(release.state), "bad", lines)
+    if release.state in _STOPPED:
+        return CardStep("Shadow", words.label(release.state), TONES[release.state], lines)
     return CardStep("Shadow", "to come", "quiet", lines)
 
 
 def _current_state(release: ReleaseStory) -> tuple[str, Tone]:
-    if release.state == Phase.TAKEN_BACK:
-        return words.label(release.state), "bad"
+    if release.state in _STOPPED:
+        return words.label(release.state), TONES[release.state]
     return ("stalled", "warning") if release.is_stalled else ("under way", "busy")
 
 

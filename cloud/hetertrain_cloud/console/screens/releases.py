@@ -90,6 +90,8 @@ def offer_cell(release: ReleaseShown) -> dict[str, str] | None:
     """Say which vehicles a release is offered to now."""
     if release.state not in (Phase.SHADOW, *OFFERED) or release_text.is_replaced(release):
         return None
+    if release.state == Phase.SUPERSEDED:
+        return {"text": "vehicles that still run it"}
     if release.state == Phase.COMPLETE:  # Its count is that of its last stage's end.
         return {"text": "all target vehicles"}
     share = release_text.stage_share(release.shares[release.stage])
@@ -267,6 +269,9 @@ def show_news(view: View, release: ReleaseStory) -> None:
 
 def _show_left_behind(view: View, release: ReleaseStory) -> None:
     """Say which vehicles do not run a release that is on offer, and how they come to run it."""
+    if release.state == Phase.SUPERSEDED:
+        text = release_text.STILL_RUN * (not release_text.is_replaced(release))
+        callout(words.sentence(f"superseded: {release.reason}"), text)
     if text := release_text.unfit(release):
         advice = CATALOGUE["release_unfit"].advice.replace("NAME", release.name)
         _alert(view, "Release unfit", words.sentence(text), advice)

@@ -18,7 +18,8 @@ from hetertrain_cloud.control.releases.releases import (
     digest_of,
     rollout_of,
 )
-from hetertrain_cloud.decisions.lifecycle import ENDED, Phase
+from hetertrain_cloud.control.releases.rollout.rollout_state import Labels
+from hetertrain_cloud.decisions.lifecycle import ENDED, OFFERED, Phase
 from hetertrain_core.base.text import many
 from hetertrain_core.protocol.messages import NodeState
 from hetertrain_core.releases.standing import PRESENT, Standing
@@ -36,21 +37,31 @@ def fallback_text(transaction: Transaction, release: Release) -> tuple[str, bool
     query = select(Release).where(
         Release.model == release.model,
         Release.number != release.number,
-        Release.state == Phase.COMPLETE,
+        (Release.state == Phase.COMPLETE)
+        | (Release.state.in_(OFFERED) & (Release.number < release.number)),
+        Release.frame.is_not(None),
         Release.tally.is_(None),
     )
-    others = [rollout_of(row) for row in transaction.scalars(query.order_by(Release.number.desc()))]
+    rows = transaction.scalars(query.order_by(Release.number.desc())).all()
+    # Only a vehicle that has no complete release to return to gets an unproven one.
+    others = sorted(map(rollout_of, rows), key=lambda each: each.state != Phase.COMPLETE)
     failures = select(ReleaseVerdict.release, ReleaseVerdict.node).where(
         ReleaseVerdict.release.in_([each.name for each in others]),
         ReleaseVerdict.is_good.is_(False),
     )
     failed = {(name, node) for name, node in transaction.execute(failures)}
     fits = rollout_of(release).fits
-    names = Counter(
-        next((r.name for r in others if r.fits(labels) and (r.name, node) not in failed), "")
-        for node, labels in active_vehicles(transaction).items()
-        if fits(labels)
-    )
+
+    def fallback(node: str, labels: Labels) -> str:
+        for each in (r for r in others if r.fits(labels) and (r.name, node) not in failed):
+            if each.state == Phase.COMPLETE:
+                return each.name
+            if each.reaches(node):
+                return f"{each.name} (never complete)"
+        return ""
+
+    fleet = active_vehicles(transaction).items()
+    names = Counter(fallback(node, labels) for node, labels in fleet if fits(labels))
     if num := names[""]:
         some = f"{num:,} of " * (num < names.total())
         who = "its vehicle" if names.total() == 1 else f"{some}its {names.total():,} vehicles"

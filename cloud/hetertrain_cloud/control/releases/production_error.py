@@ -50,7 +50,8 @@ SAMPLE_SHARE, SAMPLE_PERIOD_MAX = 0.02, timedelta(hours=12)
 def status_of(release: Release) -> FieldStatus:
     """Return a release's stored status."""
     status = FieldStatus.model_validate(release.field or {}, strict=False)
-    if release.state in ENDED:  # The leader may not have noticed yet.
+    is_gone = release.state == Phase.SUPERSEDED and release.tally is not None
+    if release.state in ENDED or is_gone:  # The leader may not have noticed yet.
         return FieldStatus(state="ended", metric=status.metric, has_decayed=status.has_decayed)
     return status
 
@@ -101,6 +102,9 @@ def assess(
     sign = rule.sign if rule else ""
     is_replaced = any(each.job == rollout.job and each.state == Phase.COMPLETE for each in later)
     own = without_fallback(rollout, later, fleet) if rollout.state in OFFERED else []
+    if rollout.state == Phase.SUPERSEDED:  # It matters only where vehicles still run it.
+        own = [node for node in own if node in records and records[node].state == Standing.IN_USE]
+        is_replaced = True
     if rollout.state not in OFFERED or (is_replaced and not own):
         return FieldStatus(state="ended", metric=metric, has_decayed=before.has_decayed)
     if rule is None:  # Applications may differ in their first metric.

@@ -118,7 +118,7 @@ def story(
 def _standing(transaction: Transaction, release: Release) -> dict[str, Any]:
     shown: dict[str, Any] = verdicts.tally(transaction, release) | {"unfit": 0}
     silent = release.num_vehicles - sum(shown["vehicles"].values())
-    if release.state in (Phase.SHADOW, *OFFERED) and silent > 0:
+    if release.state in (Phase.SHADOW, Phase.ROLLING_OUT, Phase.COMPLETE) and silent > 0:
         shown["vehicles"] = {"offered": silent} | shown["vehicles"]
     if release.state in (Phase.SHADOW, *OFFERED):
         own = ReleaseVerdict.release == release.name, verdicts.IS_UNFIT, rules.IS_VEHICLE

@@ -11,6 +11,7 @@ from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.releases.create.lineage import line_of, parent_of
 from hetertrain_cloud.control.releases.production_error import degraded_jobs
+from hetertrain_cloud.control.releases.rollout.rollout_state import LAST_PLACE
 from hetertrain_cloud.decisions.lifecycle import ENDED, OFFERED, Phase
 from hetertrain_cloud.store.released_file import ReleasedVersions
 
@@ -58,19 +59,26 @@ def stands_for(job: Job, release: Release) -> bool:
 def in_use(releases: Sequence[Release], labels: Mapping[str, str] | None = None) -> list[Release]:
     """Return the releases that vehicles are told to run, the newest first.
 
+    A superseded one counts only if its successors were taken back before they reached all vehicles.
+
     Args:
         releases: all under their names, the newest first.
         labels: only vehicles with all of these labels count; None: all vehicles.
     """
     wanted, found = dict(labels or {}), list[Release]()
-    for release in releases:
+    for place, release in enumerate(releases):
         if release.state not in OFFERED or release.tally is not None:
             continue
         if any(wanted.get(key, value) != value for key, value in release.labels.items()):
             continue
         reached = (wanted | release.labels).items()
-        later = (new for new in found if new.state == Phase.COMPLETE and new.model == release.model)
-        if not any(new.labels.items() <= reached for new in later):
+        later = [new for new in found if new.state == Phase.COMPLETE]
+        if release.state == Phase.SUPERSEDED:
+            if release.frame is None:
+                continue
+            everywhere = (new for new in releases[:place] if new.place_max == LAST_PLACE)
+            later = [*found, *(new for new in everywhere if new.frame is not None)]
+        if not any(new.model == release.model and new.labels.items() <= reached for new in later):
             found.append(release)
     return found
 

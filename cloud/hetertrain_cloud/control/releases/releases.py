@@ -35,8 +35,8 @@ from hetertrain_cloud.control.releases.rollout.rollout import (
     measured_vehicles,
     step,
 )
-from hetertrain_cloud.control.releases.rollout.rollout_state import Fleet, Rollout
-from hetertrain_cloud.decisions.lifecycle import ENDED, OFFERED, UNDER_WAY, Phase, PhaseCause, after
+from hetertrain_cloud.control.releases.rollout.rollout_state import Fleet, Rollout, left_to
+from hetertrain_cloud.decisions.lifecycle import ENDED, UNDER_WAY, Phase, PhaseCause, after
 from hetertrain_cloud.schemas.acceptance import AcceptedCodes
 from hetertrain_cloud.schemas.fields import VERSION_WORDS, Body, Labels, Name, VersionName
 from hetertrain_cloud.schemas.releases import ReleasePreview
@@ -147,15 +147,11 @@ def create(change: Change, wanted: NewRelease, version: int, origin: Origin) -> 
     """Add a release, which is exported next.
 
     Raises:
-        ProblemError: 409, another one of its name is under way, its labels contradict the job's,
-            or it needs a rule; 422, its rule cannot work.
+        ProblemError: 409, its labels contradict the job's, or it needs a rule; 422, its rule
+            cannot work.
     """
     model = wanted.model or wanted.job
     mine = Release.model == model
-    query = select(Release).where(mine, Release.state.in_(UNDER_WAY))
-    if other := change.transaction.scalars(query).first():
-        remedy = "promote it" if other.state == Phase.SHADOW else "wait for it to finish"
-        raise conflict("release_under_way", f"{other.name} is under way: {remedy}, or roll it back")
     number = 1 + (change.transaction.scalar(select(func.max(Release.number)).where(mine)) or 0)
     release = Release(
         name=f"{model}-{number}",
@@ -237,7 +233,7 @@ def end_export(
     """
     release = change.find(Release, name)
     if release.state != Phase.EXPORTING:
-        return  # It was taken back meanwhile.
+        return  # It was taken back or superseded meanwhile.
     with change.to(release, "release_failed" if failure else "release_exported"):
         release.manifest, release.packed = manifest, [list(each) for each in packed]
         doubts = [*release.origin.doubts, *doubts]
@@ -323,8 +319,8 @@ def retry(change: Change, release: Release, signed: SignedRelease, number: int) 
     Raises:
         ProblemError: 409, it is not on offer, no vehicle has rolled it back, or the number is used.
     """
-    if release.state not in OFFERED or release.tally is not None:
-        state = "no longer offered" if release.state in OFFERED else label(release.state)
+    if release.state not in (Phase.ROLLING_OUT, Phase.COMPLETE) or release.tally is not None:
+        state = "no longer offered" if release.state == Phase.COMPLETE else label(release.state)
         again = f"hetertrain release create {release.job} --version {release.version}"
         remedy = f". To release its version again: {again}" * (release.state not in UNDER_WAY)
         raise conflict("release_not_offered", f"{release.name} is {state}{remedy}")
@@ -391,6 +387,39 @@ def _begin(change: Change, release: Release, *, needs_approval: bool = False) ->
         release,
         PhaseCause.SHADOW_BEGUN if release.frame is None else PhaseCause.ROLLOUT_BEGUN,
     )
+    for name in [each.name for each in to_supersede(change.transaction, release)]:
+        if (older := change.find(Release, name)).state in UNDER_WAY:
+            _supersede(change, older, release.name)
+
+
+def to_supersede(transaction: Transaction, release: Release) -> list[Release]:
+    """Return the earlier releases under way that end when a release begins, the newest first.
+
+    Those are the ones for none but its vehicles. A shadow supersedes only shadows.
+    """
+    is_earlier = (Release.model == release.model) & (Release.number < release.number)
+    query = select(Release).where(is_earlier, Release.state.in_(UNDER_WAY))
+    found, wanted = [], release.labels.items()
+    for each in transaction.scalars(query.order_by(Release.number.desc())).all():
+        if _is_only_shadow(release) and not _is_only_shadow(each):
+            continue
+        fleet = active_vehicles(transaction).values()
+        own = [labels for labels in fleet if each.labels.items() <= labels.items()]
+        if wanted <= each.labels.items() or (own and all(wanted <= e.items() for e in own)):
+            found.append(each)
+    return found
+
+
+def _is_only_shadow(release: Release) -> bool:
+    return release.origin.is_shadow and release.frame is None
+
+
+def _supersede(change: Change, release: Release, successor: str) -> None:
+    with change.to(release, "release_superseded"):
+        # No vehicle has it for use. The leader retires a shadow, to keep its comparison first.
+        if release.state not in (Phase.ROLLING_OUT, Phase.SHADOW):
+            release.tally = verdicts.tally(change.transaction, release)
+        _transition(change, release, PhaseCause.SUPERSEDED, f"{successor} has taken its place")
 
 
 def _place(release: Release, rollout: Rollout) -> None:
@@ -448,6 +477,8 @@ def next_step(transaction: Transaction, release: Release, now: datetime) -> Roll
     """Return what the stored verdicts mean for a release."""
     records = verdicts.of_release(transaction, release)
     rollout, fleet = rollout_of(release), active_vehicles(transaction)
+    later = select(Release).where(Release.model == release.model, Release.number > release.number)
+    fleet = left_to(rollout, map(rollout_of, transaction.scalars(later).all()), fleet)
     measured = measured_vehicles(rollout, earlier_records(transaction, release))
     return step(rollout, fleet, records, now.timestamp(), measured=measured)
 

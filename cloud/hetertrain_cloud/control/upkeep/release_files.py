@@ -49,7 +49,7 @@ from hetertrain_core.releases.files.ways import Way
 from hetertrain_core.releases.interface import Interface
 from hetertrain_core.releases.release import Basis, Manifest, NoisyBasis, ReleaseFile, WatchRule
 
-EARLIER = {Phase.COMPLETE: 5, Phase.TAKEN_BACK: 1}
+EARLIER = {Phase.COMPLETE: 5, Phase.ROLLING_OUT: 1, Phase.TAKEN_BACK: 1}
 """By state, the releases to which a new one has differences: vehicles may have missed some."""
 CODE = "code"
 Packed = list[Way]

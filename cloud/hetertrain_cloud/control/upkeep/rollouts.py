@@ -31,7 +31,7 @@ from hetertrain_cloud.control.releases.rollout.assigned_releases import (
     assigned_releases,
     frames_of,
 )
-from hetertrain_cloud.control.releases.rollout.rollout_state import Fleet, Labels, Rollout
+from hetertrain_cloud.control.releases.rollout.rollout_state import Fleet, Labels, Rollout, left_to
 from hetertrain_cloud.control.releases.speakers import OwnStates, Speakers
 from hetertrain_cloud.decisions.lifecycle import OFFERED, Phase
 from hetertrain_cloud.schemas.production_error import FieldStatus
@@ -223,15 +223,18 @@ class Rollouts:
         is_doubtful = status.state == "uncertain" and rollout.state == Phase.COMPLETE
         has_decayed = status.has_decayed or is_doubtful
 
+        newest_first = list(self._rollouts.values())
+
         def why_keep() -> str:
             if not self._why_kept.get(rollout.name):
-                newest_first = list(self._rollouts.values())
                 earlier = newest_first[newest_first.index(rollout) + 1 :]
                 why = machine.why_keep(rollout, earlier, fleet(), has_decayed=has_decayed)
                 self._why_kept[rollout.name] = why
             return self._why_kept[rollout.name]
 
         vehicles = fleet() if rollout.state in (Phase.SHADOW, Phase.ROLLING_OUT) else {}
+        if vehicles:
+            vehicles = left_to(rollout, newest_first[: newest_first.index(rollout)], vehicles)
         measured = machine.measured_vehicles(rollout, self._earlier(rollout)) if vehicles else ()
         now = self._plane.now().timestamp()
         step = machine.step(rollout, vehicles, records, now, why_keep, measured)

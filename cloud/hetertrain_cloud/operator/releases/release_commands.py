@@ -59,7 +59,6 @@ NOTHING_TO_RELEASE = frozenset(
         "evaluation_open",
         "not_better",
         "nothing_measured",
-        "release_under_way",
         "version_changed",
         "version_taken_back",
     }

@@ -12,8 +12,12 @@ from hetertrain_cloud.decisions.lifecycle import (
 )
 
 
-def test_each_phase_is_under_way_complete_or_ended():
-    assert sorted([*UNDER_WAY, Phase.COMPLETE, *ENDED]) == sorted(Phase) == sorted(TRANSITIONS)
+def test_each_phase_is_under_way_complete_superseded_or_ended():
+    assert (
+        sorted([*UNDER_WAY, Phase.COMPLETE, Phase.SUPERSEDED, *ENDED])
+        == sorted(Phase)
+        == sorted(TRANSITIONS)
+    )
 
 
 @pytest.mark.parametrize("phase", [*UNDER_WAY, Phase.COMPLETE])

@@ -16,10 +16,11 @@ from hetertrain_cloud.control.releases.releases import (
     earlier_records,
     input_of,
     rollout_of,
+    to_supersede,
 )
 from hetertrain_cloud.control.releases.rollout.rollout import measured_vehicles
 from hetertrain_cloud.control.releases.verdicts import IS_UNFIT, has_code, read
-from hetertrain_cloud.decisions.lifecycle import ENDED, UNDER_WAY
+from hetertrain_cloud.decisions.lifecycle import ENDED, UNDER_WAY, Phase
 from hetertrain_core.base.text import many
 from hetertrain_core.evaluation.names import has_no_mean
 from hetertrain_core.protocol.signals.declaration import TARGET_METRICS, SignalInput
@@ -41,6 +42,7 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
             found += _beyond_predictions(release, declared)
         found += _held_back(transaction, release, has_signals=declared is not None)
     if release.state in UNDER_WAY:
+        found += map(_superseding, to_supersede(transaction, release))
         fits = rollout_of(release).fits
         nodes = {node for node, labels in active_vehicles(transaction).items() if fits(labels)}
         found += _of_rule(transaction, release, nodes) if release.watch else []
@@ -59,6 +61,19 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
                 "pinned, release with --share 100%"
             )
     return found
+
+
+def _superseding(older: Release) -> str:
+    """Say what becomes of a release under way when a later one begins."""
+    text = f"it supersedes {older.name} when it begins"
+    if older.state == Phase.UNSIGNED:
+        return f"{text}. That was never signed: to use it, run hetertrain release sign {older.name}"
+    if older.state == Phase.ROLLING_OUT:
+        return (
+            f"{text}. Vehicles that run {older.name} keep it until this release reaches them. To "
+            f"withdraw it at once, run hetertrain release rollback {older.name} REASON"
+        )
+    return text
 
 
 def _of_rule(transaction: Transaction, release: Release, nodes: set[str]) -> list[str]:

@@ -22,7 +22,7 @@ from hetertrain_cloud.control.queries.named_versions import best_version, versio
 from hetertrain_cloud.control.releases import releases as rules
 from hetertrain_cloud.control.releases.acceptance import settle
 from hetertrain_cloud.control.releases.create.evidence import check_carried, evidence_for
-from hetertrain_cloud.control.releases.create.improvement import check_better, check_none_under_way
+from hetertrain_cloud.control.releases.create.improvement import check_better
 from hetertrain_cloud.control.releases.create.lineage import line_of, parent_of, successor_advice
 from hetertrain_cloud.control.releases.create.refusals import of_rules, of_version
 from hetertrain_cloud.control.releases.released_versions import (
@@ -34,6 +34,7 @@ from hetertrain_cloud.control.releases.released_versions import (
 )
 from hetertrain_cloud.control.releases.releases import NewRelease, labels_for
 from hetertrain_cloud.control.stores import Stores
+from hetertrain_cloud.decisions.lifecycle import UNDER_WAY, Phase
 from hetertrain_cloud.key_holder.key_holders import KeyHolders
 from hetertrain_cloud.schemas.evaluations import HeadlineShown
 from hetertrain_cloud.schemas.releases import CONTRIBUTORS_MAX, VERSIONS_COUNTED
@@ -60,7 +61,7 @@ def create(
     # From here on, a version counts as the operator's own choice, which the best one is not.
     named = None if wanted.version == "best" else wanted.version
     wanted = wanted.model_copy(update={"model": model, "version": named})
-    _check_ready(stores, job, wanted)
+    _check_ready(job, wanted)
     models, history = stores.models(wanted.job), JobResults(stores, job)
     if named is None:
         version = _best(wanted.job, history, key_holders)
@@ -76,6 +77,7 @@ def create(
     evidence = evidence_for(stores, job, version, digest, is_waived=wanted.without_metrics)
     coverage, _ = coverage_of(stores, job, version)
     if wanted.if_better is not None:
+        _check_not_repeated(stores, job, wanted, version)
         origin = origin.changed(improvement=check_better(stores, job, wanted, version, evidence))
     needed = job.specification.get("release_metrics", ())
     if not wanted.without_metrics:
@@ -128,16 +130,26 @@ def create(
         return release
 
 
-def _check_ready(stores: Stores, job: Job, wanted: rules.NewRelease) -> None:
+def _check_ready(job: Job, wanted: rules.NewRelease) -> None:
     """Refuse what is wrong whichever version would be chosen."""
-    if wanted.if_better is not None:
-        if wanted.version is not None or wanted.without_metrics:
-            text = "if_better judges the best version by its metrics: leave out version and "
-            raise ProblemError(422, "options_contradict", f"{text}without_metrics")
-        check_none_under_way(stores, job, wanted.model)
+    if wanted.if_better is not None and (wanted.version is not None or wanted.without_metrics):
+        text = "if_better judges the best version by its metrics: leave out version and "
+        raise ProblemError(422, "options_contradict", f"{text}without_metrics")
     if wanted.version is None and job.is_changing_code:
         text = f"{job.name} is changing its code: try again in a few seconds, or name a version"
         raise conflict("code_changing", text)
+
+
+def _check_not_repeated(stores: Stores, job: Job, wanted: rules.NewRelease, version: int) -> None:
+    """Keep a timer from superseding a release that is getting on with one of the same version."""
+    pending = set(UNDER_WAY) - {Phase.UNSIGNED}
+    with stores.database.read() as transaction:
+        own, labels = releases_of(transaction, job), labels_for(transaction, wanted)
+    for each in own:
+        is_same = (each.model, each.version) == (wanted.model, version)
+        if is_same and each.state in pending and each.labels.items() <= labels.items():
+            text = f"the best version, {version}, is already under way as {each.name}"
+            raise conflict("already_released", text)
 
 
 def _best(job: str, history: JobResults, key_holders: KeyHolders) -> int:
@@ -195,7 +207,8 @@ def succession_of(
     model, history = wanted.model or job.name, stores.history(job.name)
     with stores.database.read() as transaction:
         own, line = releases_of(transaction, job), line_of(transaction, model)
-        replaced = next(iter(in_use(line, labels_for(transaction, wanted))), None)
+        used = in_use(line, labels_for(transaction, wanted))
+        replaced = min(used, key=lambda each: each.state != Phase.COMPLETE, default=None)
         names = transaction.scalars(select(Release.model).distinct()).all()
     parent = parent_of(job)
     if parent and parent["generation"] != code_at(history, version).code.generation:

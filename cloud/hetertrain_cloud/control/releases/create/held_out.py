@@ -25,6 +25,7 @@ from hetertrain_cloud.control.releases.released_versions import in_use, releases
 from hetertrain_cloud.control.releases.releases import NewRelease, labels_for
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.decisions.divergence import FleetScore
+from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.store.records.comparison_record import Compared, read_comparison
 from hetertrain_core.evaluation.comparison import EXAMPLES_TOLERANCE, has_same_data
 from hetertrain_core.evaluation.deficit import TOLERANCE, Deficits, deficit_between, deficits_of
@@ -84,7 +85,8 @@ def contests(
     new = _stored(history, headline, version, digest)
     for release in replaced:
         nodes = {n: own for n, own in fleet.items() if release.labels.items() <= own.items()}
-        fleet = {n: own for n, own in fleet.items() if n not in nodes}
+        if release.state == Phase.COMPLETE:  # Any other leaves its vehicles the one before.
+            fleet = {n: own for n, own in fleet.items() if n not in nodes}
         owner = jobs.get(release.name)
         is_own = owner is not None and owner.name == job.name
         is_copy = stands_for(job, release)

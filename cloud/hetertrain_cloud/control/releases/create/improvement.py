@@ -8,11 +8,10 @@ only as the version 0 of a job that began from it. Otherwise its signed figure h
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import partial
 
 from sqlalchemy import select
-from sqlalchemy.orm import Session as Transaction
 
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, time_text
 from hetertrain_cloud.control.db.tables import Job, Node, Release
@@ -22,7 +21,7 @@ from hetertrain_cloud.control.releases.create.evidence import ReleaseEvidence
 from hetertrain_cloud.control.releases.create.lineage import line_of
 from hetertrain_cloud.control.releases.released_versions import in_use, releases_of, stands_for
 from hetertrain_cloud.control.stores import Stores
-from hetertrain_cloud.decisions.lifecycle import UNDER_WAY, Phase
+from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.store.records.code_record import code_at, is_untrained
 from hetertrain_cloud.store.records.comparison_record import (
     STALE_SECONDS,
@@ -35,34 +34,7 @@ from hetertrain_core.evaluation.evaluation import Headline, Result
 
 TAKE_BACKS_MAX = 2
 """After so many in a row, the comparison evidently misses what is wrong with the job's models."""
-UNSIGNED = timedelta(hours=1)
-"""Whoever created a release that is still not signed after this long has given up."""
 BY_HAND = "Release it once without --if-better, with a --watch rule"
-
-
-def check_none_under_way(stores: Stores, job: Job, model: str | None = None) -> None:
-    """Refuse while another release of a ``model`` is under way; by default it has the job's name.
-
-    Raises:
-        ProblemError: 409, ``release_under_way``, or ``release_stuck`` if it needs an operator.
-    """
-    with stores.database.read() as transaction:
-        for release in line_of(transaction, model or job.name):
-            if release.state not in UNDER_WAY:
-                continue
-            if why := _why_stuck(transaction, release, stores.now()):
-                raise conflict("release_stuck", f"{release.name} {why}, or roll it back")
-            state = release.state.replace("_", " ").replace("shadow", "a shadow")
-            raise conflict("release_under_way", f"{release.name} is still {state}")
-
-
-def _why_stuck(transaction: Transaction, release: Release, now: datetime) -> str:
-    if release.state == Phase.UNSIGNED and now - release.state_at > UNSIGNED:
-        return f"was never signed: run hetertrain release sign {release.name}"
-    if release.state == Phase.ROLLING_OUT:
-        step = rules.next_step(transaction, release, now)
-        return f"is stalled ({step.reason}): check its vehicles" if step.is_stalled else ""
-    return ""
 
 
 def check_better(

@@ -1,4 +1,9 @@
-"""What a vehicle is told of the releases, as frames in ``Assignment.releases``."""
+"""What a vehicle is told of the releases, as frames in ``Assignment.releases``.
+
+A vehicle compares a new release with the one that it ran before, and rolls back to that one. So
+before it gets a release that is on trial, it returns from an unproven one to the last complete one.
+It needs no new kind of order for that: an older offer replaces a release that is listed as unfit.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +28,22 @@ class AssignedReleases:
     recalled: list[Rollout] = field(default_factory=list)
     """Those that it may be using first."""
     unfit: list[Rollout] = field(default_factory=list)
-    """In use, but for other labels."""
+    """In use, but for other labels, or unproven and overtaken by a later release."""
     shadows: dict[str, Rollout] = field(default_factory=dict)
     earlier: list[Rollout] = field(default_factory=list)
     """For an application that cannot run the offer, one release of each other interface."""
     held: list[Rollout] = field(default_factory=list)
     retries: list[Rollout] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class _Vehicle:
+    """The arguments of ``assigned_releases`` that describe the vehicle."""
+
+    node: str
+    labels: Labels
+    records: Mapping[str, ReleaseRecord]
+    admitted: Collection[str]
 
 
 def assigned_releases(
@@ -41,37 +56,113 @@ def assigned_releases(
     """Return a vehicle's order. ``rollouts`` are newest first, its ``records`` by digest.
     ``admitted`` has the digests of the releases for which ``rollout.admitted`` names it.
     """
-    order, held = AssignedReleases(), dict[str, Rollout]()
-    for rollout in rollouts:
-        record = records.get(rollout.digest)
+    order, spares, returning = AssignedReleases(), dict[str, Rollout](), set[str]()
+    vehicle, overtaken = _Vehicle(node, labels, records, admitted), set[str]()
+    for place, rollout in enumerate(rollouts):
+        record, job = records.get(rollout.digest), rollout.job
+        is_spare = False
         if rollout.state == Phase.TAKEN_BACK:
             _recall(order, rollout, labels, record)
-            continue
-        fits = rollout.fits(labels)
-        if not fits and record is not None and record.state in PRESENT:
-            order.unfit.append(rollout)
-        if fits and record is not None and rollout.job not in order.offers:
-            _retry(order, rollout, record)
-        if rollout.is_retired or (record is not None and record.is_against):
-            continue
-        has_used = record is not None and (
-            record.is_good or record.state in (Standing.IN_USE, Standing.DAMAGED)
-        )
-        is_reached = fits and (has_used or rollout.reaches(node))
-        if is_reached:
-            _offer(order, rollout, records, is_admitted=has_used or rollout.digest in admitted)
-        elif (
-            fits
-            and rollout.shadow_frame
-            and record
-            and record.state not in (*GONE, Standing.NO_SHADOW)
+        elif rollout.state == Phase.SUPERSEDED or (
+            rollout.state == Phase.ROLLING_OUT and job in returning
         ):
-            order.shadows.setdefault(rollout.job, rollout)  # It keeps the files for its stage.
-        elif has_used and rollout.state != Phase.SHADOW:
-            held.setdefault(rollout.job, rollout)
-    for job, rollout in held.items():  # Its labels have changed, and nothing else fits.
-        order.offers.setdefault(job, rollout)
+            is_leaving = job in overtaken or job in returning or job in order.offers
+            is_spare = _keep(order, rollout, vehicle, is_leaving=is_leaving)
+        else:
+            must_return = _must_return_first(rollout, rollouts[place + 1 :], vehicle)
+            returning.update([job] * must_return)
+            is_spare = _assign(order, rollout, vehicle, is_postponed=must_return)
+        if is_spare:
+            spares.setdefault(job, rollout)
+        if rollout.frame and _was_offered(record):
+            overtaken.add(job)
+    order.offers |= {job: each for job, each in spares.items() if job not in order.offers}
+    for job, offer in order.offers.items():
+        record = records.get(offer.digest)
+        if _is_on_trial(offer) and (record is None or record.is_good is None):
+            order.shadows.pop(job, None)  # It would displace the canary period's second model.
     return order
+
+
+def _assign(
+    order: AssignedReleases, rollout: Rollout, vehicle: _Vehicle, *, is_postponed: bool
+) -> bool:
+    """Add a shadow, or a release that is rolling out or complete, if it has reached the vehicle.
+
+    Returns:
+        Whether the vehicle, whose labels have changed, keeps it if nothing else fits.
+    """
+    record, fits = vehicle.records.get(rollout.digest), rollout.fits(vehicle.labels)
+    if not fits and record is not None and record.state in PRESENT:
+        order.unfit.append(rollout)
+    if fits and record is not None and rollout.job not in order.offers:
+        _retry(order, rollout, record)
+    if rollout.is_retired or (record is not None and record.is_against):
+        return False
+    has_used = record is not None and (
+        record.is_good or record.state in (Standing.IN_USE, Standing.DAMAGED)
+    )
+    if fits and not is_postponed and (has_used or rollout.reaches(vehicle.node)):
+        is_admitted = has_used or rollout.digest in vehicle.admitted
+        _offer(order, rollout, vehicle.records, is_admitted=is_admitted)
+    elif (
+        fits and rollout.shadow_frame and record and record.state not in (*GONE, Standing.NO_SHADOW)
+    ):
+        order.shadows.setdefault(rollout.job, rollout)  # It keeps the files for its stage.
+    else:
+        return has_used and rollout.state != Phase.SHADOW
+    return False
+
+
+def _keep(
+    order: AssignedReleases, rollout: Rollout, vehicle: _Vehicle, *, is_leaving: bool
+) -> bool:
+    """Leave an unproven release to a vehicle that runs it, unless the vehicle ``is_leaving`` it.
+
+    Returns:
+        Whether the vehicle gets it if it would otherwise have no model.
+    """
+    record, fits = vehicle.records.get(rollout.digest), rollout.fits(vehicle.labels)
+    is_usable = bool(rollout.frame) and not (rollout.is_retired or (record and record.is_against))
+    running = Standing.IN_USE, Standing.DAMAGED, Standing.UNDISCLOSED
+    may_run = record is not None and record.state in running
+    if record is not None and (is_leaving or not fits):
+        order.unfit += [rollout] * (record.state in PRESENT or not rollout.is_retired)
+    elif is_usable and may_run:
+        order.offers.setdefault(rollout.job, rollout)
+    return is_usable and (may_run or (fits and rollout.reaches(vehicle.node)))
+
+
+def _must_return_first(rollout: Rollout, earlier: Sequence[Rollout], vehicle: _Vehicle) -> bool:
+    """Tell whether a vehicle runs an unproven release, and can return to a complete one before it
+    tries ``rollout``. The ``earlier`` releases are the newest first.
+    """
+    is_due = (
+        _is_on_trial(rollout) and rollout.fits(vehicle.labels) and rollout.reaches(vehicle.node)
+    )
+    if not is_due or _was_offered(vehicle.records.get(rollout.digest)):
+        return False
+    runs_unproven = False
+    for each in (each for each in earlier if each.job == rollout.job):
+        own = vehicle.records.get(each.digest)
+        if each.state in (Phase.ROLLING_OUT, Phase.SUPERSEDED):
+            runs_unproven |= own is not None and own.state == Standing.IN_USE
+        elif each.state == Phase.COMPLETE and each.fits(vehicle.labels) and not each.is_retired:
+            if own is None:
+                return runs_unproven
+            if not own.is_against:
+                is_unable = own.state == Standing.REFUSED or own.is_declined or own.is_failing
+                return runs_unproven and not is_unable
+    return False
+
+
+def _was_offered(record: ReleaseRecord | None) -> bool:
+    """Tell whether a vehicle has heard of a release for use, and not only as a shadow."""
+    return record is not None and record.state not in (Standing.SHADOW, Standing.NO_SHADOW)
+
+
+def _is_on_trial(rollout: Rollout) -> bool:
+    return rollout.state == Phase.ROLLING_OUT and bool(rollout.watch)
 
 
 def _offer(

@@ -57,7 +57,7 @@ ABSENT_SECONDS = 3 * STALL_SECONDS
 """A default stage waits this long for news of a vehicle, as of one behind an offline depot."""
 KEPT = 5
 """How many of a job's releases are kept of each kind: complete ones for each set of labels, those
-that were taken back, and discarded shadows."""
+that were superseded or taken back, and discarded shadows."""
 EARLY_PASSES = 6
 """Vehicles that wait for their applications lower a stage's required passes to no fewer than this.
 Otherwise the first updated vehicle would end all stages. More would block the next release."""
@@ -367,9 +367,9 @@ def _on_failure(
     is_complete = rollout.state == Phase.COMPLETE
     if not ((is_complete or rollout.is_last_stage) and (why_kept := why_keep())):
         return RolloutStep(replace(rollout, state=Phase.TAKEN_BACK, since=now), True, reason)
-    if is_complete:
+    if rollout.state != Phase.ROLLING_OUT:
         return RolloutStep(rollout, reason=reason.partition("; ")[0], why_kept=why_kept)
-    # All vehicles have the offer, and an open rollout would block the job's next release.
+    # All vehicles have the offer, and nothing is left to decide.
     ended = replace(rollout, state=Phase.COMPLETE, since=now, num_judged=stage.num_judged)
     return RolloutStep(ended, True)
 
@@ -474,10 +474,12 @@ def to_retire(rollouts: Sequence[Rollout]) -> Iterator[Rollout]:
     """Yield those whose files and records are no longer kept; ``rollouts`` are newest first."""
     counts, interfaces = Counter[object](), defaultdict[object, set[str]](set)
     for each in rollouts:
-        if each.state not in (Phase.ROLLING_OUT, Phase.SHADOW) and not each.is_retired:
+        if each.state == Phase.SUPERSEDED and not (each.frame or each.is_retired):
+            yield each  # No vehicle has used this shadow.
+        elif each.state not in (Phase.ROLLING_OUT, Phase.SHADOW) and not each.is_retired:
             labels = each.state == Phase.COMPLETE and frozenset(each.labels.items())
             # Discarded shadows must not end the recall of a release that vehicles have used.
-            group = each.job, labels, bool(each.shadow_frame) and not each.frame
+            group = each.job, each.state, labels, bool(each.shadow_frame) and not each.frame
             counts[group] += 1
             known = interfaces[group]
             is_needed = each.interface not in known and len(known) < INTERFACES_MAX

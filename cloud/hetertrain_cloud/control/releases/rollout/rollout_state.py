@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from hetertrain_cloud.decisions.lifecycle import Phase
@@ -68,6 +68,20 @@ class Rollout:
     def reaches(self, node: str) -> bool:
         """Tell whether a vehicle is in the stages so far, whatever its labels."""
         return self.place_max == LAST_PLACE or place_of(self.name, node) <= self.place_max
+
+
+def left_to(rollout: Rollout, later: Iterable[Rollout], fleet: Fleet) -> Fleet:
+    """Return the fleet without the vehicles that ``later`` releases of the model are taking over,
+    for whose results a rollout would wait in vain.
+    """
+    taking = [
+        each
+        for each in later
+        if each.job == rollout.job and each.state in (Phase.ROLLING_OUT, Phase.COMPLETE)
+    ]
+    if not taking:
+        return fleet
+    return {n: labels for n, labels in fleet.items() if not any(e.fits(labels) for e in taking)}
 
 
 def place_of(release: str, node: str) -> int:

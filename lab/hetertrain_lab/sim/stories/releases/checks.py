@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hetertrain_cloud.control.releases.rollout.rollout import RolloutStep
-from hetertrain_cloud.decisions.lifecycle import Phase
+from hetertrain_cloud.decisions.lifecycle import UNDER_WAY, Phase
 from hetertrain_core.releases.standing import Standing
 from hetertrain_lab.sim.stories.releases.car import Car
 from hetertrain_lab.sim.stories.releases.cloud import ReleaseCloud
@@ -69,6 +69,7 @@ class CarWatch:
             self._working = ""
         elif models[new].serial < models[old].serial:
             has_reason = is_ordered or old in car.flipped | self.unfit or not car.can_run(old)
+            has_reason |= self._cloud.was_overtaken(old)
             require(has_reason, "only an explicit assignment brings an older model", car.name)
 
     def check_settled(self) -> None:
@@ -81,13 +82,19 @@ class CarWatch:
             if not car.is_bad(each.digest) and each.digest not in cloud.withdrawn
         ]
         require(current or not due, "a car gets the newest model that works in it", car.name)
-        is_open = any(each.state != Phase.COMPLETE for each in cloud.offered())
+        is_open = any(each.state in UNDER_WAY for each in cloud.offered())
         require(is_open or not car.shadow, "a shadow ends with its rollout", car.name)
         if not current:
             return
         model, rollout = cloud.models[current], cloud.stored.rollouts.get(current)
         is_back = rollout is not None and rollout.state == Phase.TAKEN_BACK
         require(not is_back, "a rollback reaches every car", car.name)
+        if rollout is not None and rollout.state == Phase.SUPERSEDED and due:
+            tried = (
+                name for name in cloud.stored.records[car.name] if name not in cloud.unpromoted
+            )
+            is_left = all(cloud.models[name].serial <= model.serial for name in tried)
+            require(is_left, "no rollback ends at an unproven release", car.name)
         said = next(each for each in car.states if each.release == current)
         if not car.is_whole(current):
             require(not due and said.state == Standing.DAMAGED, "damage is repaired", car.name)
@@ -116,6 +123,4 @@ def check_cloud(cloud: ReleaseCloud, steps: Sequence[RolloutStep]) -> None:
         if failures > 1 and 5 * failures > max(len(records), rollout.num_vehicles):
             require(is_back or step.why_kept, "results count, after completion too", rollout.name)
         if step.why_kept:
-            require(
-                rollout.state == Phase.COMPLETE, "only a complete release is kept", rollout.name
-            )
+            require(rollout.state != Phase.ROLLING_OUT, "no open rollout is kept", rollout.name)

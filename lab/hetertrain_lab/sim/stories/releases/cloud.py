@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from hetertrain_cloud.control.releases.rollout import assigned_releases
 from hetertrain_cloud.control.releases.rollout import rollout as machine
 from hetertrain_cloud.control.releases.rollout.rollout import RolloutStep
-from hetertrain_cloud.control.releases.rollout.rollout_state import Labels, Rollout
+from hetertrain_cloud.control.releases.rollout.rollout_state import Labels, Rollout, left_to
 from hetertrain_cloud.decisions.lifecycle import OFFERED, Phase
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.messages import Assignment, ReleaseState
@@ -73,6 +73,7 @@ class ReleaseCloud:
         self.unpromoted: set[str] = set()
         """The shadows that were never promoted."""
         self._frames: dict[str, bytes] = {}
+        self._overtaken: set[str] = set()
 
     def release(
         self,
@@ -129,6 +130,7 @@ class ReleaseCloud:
         stored = self.stored
         stored.rollouts = {digest: machine.fill_stage(rollout, self.fleet)} | stored.rollouts
         stored.files[digest] = {way for _, _, way in packed}
+        self._supersede_for(digest)
         return digest
 
     def promote(self, shadow: Rollout, now: float) -> None:
@@ -137,6 +139,21 @@ class ReleaseCloud:
         begun = replace(shadow, state=Phase.ROLLING_OUT, frame=frame, place_max=-1, since=now)
         self.stored.rollouts[shadow.digest] = machine.fill_stage(begun, self.fleet)
         self.unpromoted.discard(shadow.digest)
+        self._supersede_for(shadow.digest)
+
+    def _supersede_for(self, digest: str) -> None:
+        """End the earlier releases under way that are for none but a release's vehicles."""
+        rollouts = self.stored.rollouts
+        new, newest_first = rollouts[digest], list(rollouts.values())
+        for old in newest_first[newest_first.index(new) + 1 :]:
+            if old.state == new.state == Phase.ROLLING_OUT:
+                self._overtaken.add(old.digest)
+            if old.state in (Phase.SHADOW, new.state) and new.fits(old.labels):
+                rollouts[old.digest] = replace(old, state=Phase.SUPERSEDED)
+
+    def was_overtaken(self, digest: str) -> bool:
+        """Tell whether a later release has begun while this one was rolling out."""
+        return digest in self._overtaken
 
     def _pack(self, content: bytes, base: bytes | None) -> tuple[str, str | None, str]:
         file, work = self.folder / digest_of(content), self.folder / "work"
@@ -179,10 +196,13 @@ class ReleaseCloud:
     def advance(self, now: float) -> list[RolloutStep]:
         """Let each rollout take its step."""
         rollouts = self.stored.rollouts
-        steps = [
-            machine.step(r, self.fleet, self.records_of(r.digest), now, partial(self._why_keep, r))
-            for r in self.offered()
-        ]
+        offered, steps = self.offered(), []
+        for place, each in enumerate(offered):
+            fleet, records = (
+                left_to(each, offered[:place], self.fleet),
+                self.records_of(each.digest),
+            )
+            steps.append(machine.step(each, fleet, records, now, partial(self._why_keep, each)))
         rollouts.update((step.rollout.digest, step.rollout) for step in steps)
         self.withdrawn |= {
             name for name, each in rollouts.items() if each.state == Phase.TAKEN_BACK

@@ -7,7 +7,7 @@ from copy import deepcopy
 from pathlib import Path
 from random import Random
 
-from hetertrain_cloud.decisions.lifecycle import Phase
+from hetertrain_cloud.decisions.lifecycle import UNDER_WAY, Phase
 from hetertrain_core.releases.standing import Standing
 from hetertrain_lab.sim.simulator import memory_directory
 from hetertrain_lab.sim.stories.releases.car import KINDS, Car
@@ -21,6 +21,8 @@ DAY_SECONDS = 86_400.0
 CARS_MAX, RELEASES_MAX = 6, 8
 GROWING_SEEDS, GROWING_TICKS = 4, 40
 """One story in so many goes on with a new class, for so many ticks."""
+SUPERSEDING_SEEDS, SUPERSEDING_SEED = 10, 7
+"""In one story of so many, the operator does not wait for a release under way."""
 OLD, NEW = ("calm",), ("calm", "hasty")
 PROGRAMS: list[list[tuple[str, ...]]] = [[OLD], [NEW], [OLD, NEW]]
 REGIONS = ({"region": "north"}, {"region": "south"})
@@ -34,6 +36,7 @@ def simulate_releases(seed: int) -> Counter[str]:
     """
     with memory_directory() as folder:
         story = Story(folder, Random(seed))  # noqa: S311
+        story.supersedes = seed % SUPERSEDING_SEEDS == SUPERSEDING_SEED
         story.trouble()
         story.calm()
         if seed % GROWING_SEEDS == 0:
@@ -51,6 +54,7 @@ class Story:
         self._backup = deepcopy(self.cloud.stored)
         self._watches: list[CarWatch] = []
         self._rates: dict[str, float] = {}
+        self.supersedes = False
         for _ in range(chance.randint(1, 4)):
             self._enrol()
 
@@ -175,7 +179,10 @@ class Story:
 
     def _operate(self) -> None:
         cloud, chance, offered = self.cloud, self._chance, self.cloud.offered()
-        is_free = all(each.state == Phase.COMPLETE for each in offered)
+        is_free = all(each.state not in UNDER_WAY for each in offered)
+        is_free = is_free or (self.supersedes and chance.random() < 0.2)
+        if any(each.state == Phase.SUPERSEDED for each in offered):
+            self.counts["ticks with a superseded release"] += 1
         if is_free and len(cloud.models) < RELEASES_MAX and chance.random() < 0.3:
             labels, share = chance.choice(({}, {}, {}, {}, *REGIONS)), chance.choice((0.3, 1, 1))
             kind, vehicles = chance.choice(KINDS), chance.choice((1, 1, 20))

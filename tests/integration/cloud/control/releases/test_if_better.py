@@ -40,7 +40,7 @@ def attempt(rounds, **more):
 @pytest.mark.slow
 def test_a_timer_releases_each_real_improvement_once(rounds):
     assert attempt(rounds) == "version 7 replaces no other released model"
-    assert attempt(rounds) == "release_under_way"
+    assert attempt(rounds) == "already_released"
     rounds.set_state("fleet-1", "complete")
     assert attempt(rounds) == "already_released"
 
@@ -110,11 +110,23 @@ def test_models_of_different_code_are_not_compared(rounds):
 
 def test_what_needs_an_operator_is_told_from_what_needs_time(rounds):
     name = rounds.release("unsigned")
-    rounds.bench.clock.move(hours=2)
-    assert attempt(rounds) == "release_stuck"
-    rounds.set_state(name, "failed")
+    assert attempt(rounds) == "version 7 replaces no other released model"
+    for each in (name, "fleet-2"):
+        rounds.set_state(each, "failed")
     assert attempt(rounds) == "export_failed"
     assert attempt(rounds, version=7) == "options_contradict"
+
+
+def test_a_timer_supersedes_a_rollout_with_a_version_that_beats_it_and_its_predecessor(rounds):
+    rounds.release()
+    rounds.play(9, {9: [0.5] * 4, 7: ONES})
+    rounds.release("rolling_out")
+    assert attempt(rounds) == "already_released"
+
+    rounds.play(10, {10: [0.495] * 4, 9: [0.5] * 4, 7: ONES})
+    assert attempt(rounds) == "not_better"
+    rounds.play(11, {11: [0.25] * 4, 9: [0.5] * 4, 7: ONES})
+    assert attempt(rounds).startswith("version 11 is 50% better than fleet-2")
 
 
 def test_a_version_that_was_taken_back_is_released_only_by_its_number(rounds):

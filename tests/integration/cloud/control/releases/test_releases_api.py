@@ -63,7 +63,6 @@ def test_a_release_is_the_best_version_and_tells_its_whole_story(
 ) -> None:
     made = create(client, share=0.1, watch="error <= 0.2 for 1h", labels={"region": "north"})
     assert (made["name"], made["version"], made["state"]) == ("fleet-1", 7, "exporting")
-    assert code(client.post(PATH, json={"job": "fleet"})) == "release_under_way"
     assert export_next(bench.plane)
     shown = sign(client, "fleet-1")
     assert (shown["state"], shown["num_vehicles"], shown["publisher"]) == ("rolling_out", 1, "anna")

@@ -83,7 +83,6 @@ def test_a_shadow_is_compared_by_label_and_kept_until_each_cars_stage(fleet, run
     enrol(fleet.bench, fleet.client, ["van-0", "van-1"], labels={"region": "south"})
     assert "no vehicle has compared it yet" in run(f"release create fleet --shadow {RULE}").out
     assert fleet.told("car-0") == [1, 2]
-    assert "promote it, or roll it back" in run("release create fleet").err
     fleet.compare(CARS[:9], 0.9)
     fleet.compare(["van-0", "van-1"], 1.1)
     fleet.say(2, CARS[9:], "no_shadow", why="its owner accepts no shadows")
