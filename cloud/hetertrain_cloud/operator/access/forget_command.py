@@ -27,6 +27,7 @@ def _forget(client: Client, a: argparse.Namespace) -> None:
         if (parts := ", ".join(erasure.pending)) != said:
             sys.stderr.write(f"waiting for: {printable(said := parts)}\n")
         sleep(POLL_SECONDS)
+        client = client.patient()
     show(a, as_sent(erasure))
     if erasure.pending:
         text = "the cloud continues the erasure: repeat this command to see whether it has finished"

@@ -21,13 +21,13 @@ from hetertrain_cloud.operator.jobs.scaling import scaling_parameters
 from hetertrain_cloud.operator.jobs.task_package import Prepared, prepare
 from hetertrain_cloud.operator.jobs.traffic import count_values, traffic_lines
 from hetertrain_cloud.operator.releases.samples import remember_sample
-from hetertrain_cloud.operator.transport import Client
+from hetertrain_cloud.operator.transport import Client, was_interrupted
 from hetertrain_cloud.schemas.job_specification import JobSpecification
 from hetertrain_cloud.schemas.json_values import TOO_DEEP, first_unfit
 from hetertrain_cloud.schemas.options.option_kinds import Applies, names_of
 from hetertrain_core.base.acceptance import JOB_REFUSALS
 from hetertrain_core.base.config import read_text, read_toml
-from hetertrain_core.base.errors import SettingsError, TaskError
+from hetertrain_core.base.errors import ControlError, SettingsError, TaskError
 from hetertrain_core.base.text import printable, size, suggestion
 from hetertrain_core.protocol.rules.eligibility import names_in, parse_rules
 
@@ -88,12 +88,49 @@ def create_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Convers
     """
     specification = specification_of(a)
     num_values, made = add_code(client, partial(_upload, client), a, specification)
-    job = client.send(routes.create_job(body=creation_body(a, specification)))
+    request = routes.create_job(body=creation_body(a, specification))
+    job = _with_conversion(client, a.name, partial(client.send, request), None, specification)
     remember_sample(client, a.name, getattr(a, "sample", None))
     conversion = _report_model(job, made)
     traffic = traffic_lines(job, num_values, made.download_bytes if made else 0)
     sys.stderr.writelines(f"{line}\n" for line in traffic)
-    return client.send(routes.start_job(a.name)) if a.start else job, conversion
+    return client.patient().send(routes.start_job(a.name)) if a.start else job, conversion
+
+
+def _with_conversion(
+    client: Client,
+    name: str,
+    send: Callable[[], JobShown],
+    before: Mapping[str, Any] | None,
+    wanted: Mapping[str, Any],
+) -> JobShown:
+    """Create or change a job, for which the cloud may convert weights for minutes. If the cloud
+    restarts meanwhile, wait for it, and repeat the request unless the job has its code already.
+
+    Args:
+        client: the connection.
+        name: the job's name.
+        send: sends the request.
+        before: the job's specification so far, or None if the job is new.
+        wanted: the specification in the request.
+    """
+
+    def code(specification: Mapping[str, Any]) -> list[object]:
+        return [specification.get(each) or None for each in ("task", "package", "generation")]
+
+    try:
+        return send()
+    except ControlError as error:
+        if not was_interrupted(error):
+            raise
+    try:
+        job = client.patient().send(routes.show_job(name))
+    except ControlError as error:
+        if error.problem != "job_unknown":
+            raise
+        return send()
+    is_new_code = before is None or code(before) != code(wanted)
+    return job if is_new_code and code(as_sent(job.specification)) == code(wanted) else send()
 
 
 def creation_body(a: argparse.Namespace, specification: Mapping[str, Any]) -> dict[str, Any]:
@@ -280,7 +317,10 @@ def change_job(client: Client, a: argparse.Namespace) -> tuple[JobShown, Convers
     changed = {name: value for name, value in wanted.items() if before.get(name) != value}
     before = as_sent(client.send(routes.show_job(a.name)).specification)
     accept = next(iter(_accepted(a)), None)
-    job = client.change(routes.change_job(a.name, body=before | changed, accept=accept))
+    request = routes.change_job(a.name, body=before | changed, accept=accept)
+    job = _with_conversion(
+        client, a.name, partial(client.change, request), before, before | changed
+    )
     if a.sample:
         remember_sample(client, a.name, a.sample)
     conversion = _report_model(job, made)
@@ -295,7 +335,7 @@ def _wait_for_code(client: Client, job: JobShown) -> JobShown:
         with working("Waiting for the job to switch to the new code"):
             while job.waiting_for.code == "code_changing" and time.monotonic() < give_up_at:
                 time.sleep(POLL_SECONDS)
-                job = client.send(routes.show_job(job.name))
+                job = client.patient().send(routes.show_job(job.name))
     if job.waiting_for.code == "code_failed":
         raise TaskError(printable(job.waiting_for.text))
     return job

@@ -6,7 +6,7 @@ import argparse
 import sys
 from dataclasses import replace
 from pathlib import Path
-from time import monotonic, sleep
+from time import sleep
 from typing import TYPE_CHECKING, Any, TextIO
 
 from hetertrain._cli import KeyValues
@@ -37,8 +37,6 @@ if TYPE_CHECKING:
     from hetertrain_cloud.schemas.queries import EvaluationAsked, QuestionPreview, QuestionShown
 
 POLL_SECONDS = 1.0
-OUTAGE_SECONDS = 120.0
-"""A wait outlasts a control plane that is away for so long."""
 BAR_CHARACTERS = 32
 _OPTIONS = "name bins rows_cap epsilon delta key_holder labels sample enough vehicles_min hours"
 _EVALUATION_OPTIONS = "name metric bounds epsilon seconds labels sample enough hours"
@@ -120,19 +118,14 @@ def _check_plot(path: Path | None) -> None:
 
 def _wait(client: Client, question: QuestionShown) -> QuestionShown:
     """Show progress until a question has ended, which it does by its ``closes_at``."""
-    name, said, heard_at = question.name, "", monotonic()
+    name, said = question.name, ""
     if question.state in UNFINISHED:
         _say(sys.stderr, f"You may leave with Ctrl-C. Resume: hetertrain query show {name} --wait")
     while question.state in UNFINISHED:
         if (status := _status(question)) != said:
             _say(sys.stderr, said := status)
         sleep(POLL_SECONDS)
-        try:
-            question, heard_at = client.send(routes.show_query(name)), monotonic()
-        except ControlError as error:
-            is_outage = error.problem in ("control_unreachable", "store_unavailable")
-            if not is_outage or monotonic() > heard_at + OUTAGE_SECONDS:
-                raise
+        question = client.patient().send(routes.show_query(name))
     return question
 
 

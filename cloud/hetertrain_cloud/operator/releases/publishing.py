@@ -25,7 +25,7 @@ from hetertrain_cloud.operator.releases.release_measuring import check_samples, 
 from hetertrain_cloud.operator.releases.release_rule import agreed_rule
 from hetertrain_cloud.operator.releases.release_terms import ReleaseTerms
 from hetertrain_cloud.operator.summaries import latest_figures
-from hetertrain_cloud.operator.transport import Client
+from hetertrain_cloud.operator.transport import Client, is_outage
 from hetertrain_cloud.text.labels import label
 from hetertrain_cloud.text.release_text import comparison, is_convincing
 from hetertrain_core.base.errors import ControlError, CredentialError, SettingsError, TaskError
@@ -65,10 +65,32 @@ def create_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
     if is_within or is_for_all:
         body["eligible_only"] = is_within
     signer = Keys.here().signer(a.publisher)  # Before anything is made that nobody here can sign.
-    check_samples(samples := getattr(a, "sample", []))
+    check_samples(getattr(a, "sample", []))
     release = _create_when_ended(client, body, a.wait_seconds)
+    try:
+        return _export_and_sign(client.patient(), a, release, body, signer)
+    except ControlError as error:
+        if not is_outage(error):
+            raise
+        detail = str(error).removeprefix(f"{error.problem}: ")
+        advice = (
+            f"{release.name} may not be signed yet. Once the cloud is back, run hetertrain release "
+            f"sign {release.name}, or create another release"
+        )
+        raise ControlError(error.problem, f"{detail}. {advice}") from error
+
+
+def _export_and_sign(
+    client: Client,
+    a: argparse.Namespace,
+    release: ReleaseStory,
+    body: Mapping[str, Any],
+    signer: Signer,
+) -> ReleaseStory:
+    """Sign the release that the cloud has created for a request's ``body``, once it is exported."""
+    version, samples = body["version"], getattr(a, "sample", [])
     name = _checked_name(client, release.name, a.job, body.get("model"))
-    _check_audience(client, release, a.job, labels, is_for_all=is_for_all)
+    _check_audience(client, release, a.job, body["labels"], is_for_all=getattr(a, "to_all", False))
     watch, reports = agreed_rule(client, release, a.watch, a.reports)
     terms = ReleaseTerms(
         name=name,
@@ -84,6 +106,9 @@ def create_release(client: Client, a: argparse.Namespace) -> ReleaseStory:
         if (unverified := release.origin.unverified) and unverified.refusal:
             raise ControlError(unverified.refusal, release.reason)
         raise TaskError(f"{terms.name} cannot be exported: {release.reason}")
+    if release.state in (Phase.SUPERSEDED, Phase.TAKEN_BACK):
+        text = f"{terms.name} was {label(release.state)} before it was signed: {release.reason}"
+        raise ControlError("release_not_unsigned", text)
     accept, is_waived = getattr(a, "accept", ()), "without_metrics" in body
     release = measured(client, release, terms, samples, accept, is_own=True, is_waived=is_waived)
     said = release_signatures.warn_of(release)  # Only now is it known which metrics it states.
@@ -174,6 +199,7 @@ def _create_when_evaluated(
                     raise
                 if not said:
                     waits.enter_context(working("Waiting for the evaluation"))
+                    client = client.patient()  # A release that is created twice stays unsigned.
                 if str(error) != said:
                     sys.stderr.write(f"{printable(said := str(error))}\n")
             time.sleep(POLL_SECONDS)
@@ -209,7 +235,7 @@ def _wait_for_end(client: Client, name: str, seconds: float) -> None:
             raise ControlError("job_not_ended", f"{text} {name}")
         if news != said:
             sys.stderr.write(f"{news}\n")
-        said = news
+        said, client = news, client.patient()
         time.sleep(POLL_SECONDS)
 
 
@@ -293,4 +319,13 @@ def _sign(
     model, _, number = terms.name.rpartition("-")
     earlier = proofs.earlier(client, model, int(number), Keys.here().fleet_key)
     body = release_signatures.first_signature(release, signer, terms, earlier)
-    return client.send(routes.sign_release(terms.name, body={**body, **accepting}))
+    try:
+        return client.send(routes.sign_release(terms.name, body={**body, **accepting}))
+    except ControlError as error:
+        if error.problem != "release_not_unsigned" or not client.outage_seconds:
+            raise
+        # An outage may have swallowed the answer to the first attempt.
+        found = client.send(routes.show_release(terms.name))
+        if found.publisher != body["publisher"] or found.manifest != release.manifest:
+            raise
+        return found
