@@ -27,6 +27,7 @@ TASK_REFUSALS = {
     "loss_broadcast": "The loss compares each output with every target.",
     "optimizer_invalid": "The task's `optimizer` does not return one optimiser.",
     "state_lost": "The task's `state_dict` or `load_state_dict` fails.",
+    "count_unmerged": "An integer buffer counts what a float buffer sums up or averages.",
     "schedule_in_evaluate": "`evaluate` steps the learning rate's schedule.",
     "evaluation_ignores_model": "The headline metric does not come from the evaluated version.",
     "evaluation_remembers": "The headline metric depends on earlier evaluations.",

@@ -370,6 +370,8 @@ class _DryRunStages:
         self._begin(DryRunStage.INSPECT)
         if trainer is None:
             if not is_private:
+                built = self._cloud.task, self._cloud.model, self._cloud.layout
+                self._add(inspection.inspect_counts_without_data(*built), self._class.model)
                 found = inspection.inspect_optimizer(self._cloud.task, self._cloud.model)
                 self._add(found, self._class.optimizer)
             return
@@ -377,6 +379,7 @@ class _DryRunStages:
         of_evaluation = inspection.inspect_evaluation(trainer, self._to_inspect)
         self._free(trainer)
         of_steps = inspection.inspect_steps(trainer, is_private=is_private)
+        self._add(inspection.inspect_counts(trainer, self._real.calls), self._class.model)
         self._free(trainer)
         if of_evaluation:
             # Until an epoch's end has fitted a threshold, all weights may raise the same alarms.

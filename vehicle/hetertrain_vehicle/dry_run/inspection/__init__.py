@@ -9,6 +9,7 @@ It may import what ``dry_run`` may.
 """
 
 from hetertrain_vehicle.dry_run.inspection.attributes import TaskValues
+from hetertrain_vehicle.dry_run.inspection.counts import inspect_counts, inspect_counts_without_data
 from hetertrain_vehicle.dry_run.inspection.devices import inspect_devices, may_mix_devices
 from hetertrain_vehicle.dry_run.inspection.epoch import finish_epoch
 from hetertrain_vehicle.dry_run.inspection.evaluation import inspect_evaluation
@@ -24,6 +25,8 @@ __all__ = [
     "SplitCheck",
     "TaskValues",
     "finish_epoch",
+    "inspect_counts",
+    "inspect_counts_without_data",
     "inspect_devices",
     "inspect_evaluation",
     "inspect_files",
