@@ -185,7 +185,7 @@ class Gateway(Collector):
             now: the time, in seconds of any monotonic clock.
             view: how the fleet stands; None: as at the last event.
             step: how the event moves the cell's local version, if it is an update; None: plainly.
-            is_offline: whether the cloud is out of reach, so that a chain may still grow.
+            is_offline: whether the cloud is out of reach, so that a backlog may still grow.
         """
         self.view, self._is_offline = view or self.view, is_offline
         persist: Update | None = None
@@ -417,7 +417,11 @@ class Gateway(Collector):
 
     @property
     def _must_wait(self) -> bool:
-        return self.in_flight is not None or (self._is_offline and self.waiting.num_chained > 0)
+        """Whether no batch may leave. An outage's turns go up together, because the cloud would
+        count the first in full, and then the others' correction of the same error.
+        """
+        may_grow = self._is_offline and (self.view.is_apart or self.waiting.num_chained > 0)
+        return self.in_flight is not None or may_grow
 
     def _forward(self, now: float) -> tuple[ForwardedBatch | None, int | None]:
         """Send up what is due; say so when there is nothing to flush."""

@@ -54,6 +54,10 @@ class Together:
     """As in ``Attendance``."""
     examples: float = 0.0
     """The training examples of the median node."""
+    is_alone: bool = False
+    """Only one node has contributed lately, so nothing is pushed. No mean has removed the noise of
+    its steps, which the orthogonal push would magnify until the model diverges. The velocity is
+    still kept, because it lifts a trained model's ceiling."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +132,7 @@ def push(
     # New code can make a parameter of a buffer, and keep the model and its state.
     if MOMENTUM not in state or len(state[TRUST]) != len(blocks):
         return {MOMENTUM: velocity, TRUST: np.ones(len(blocks))}
-    fade = cut.share * unit((cut.steps - 1) / (rules.fade_steps - 1))
+    fade = cut.share * unit((cut.steps - 1) / (rules.fade_steps - 1)) * (not cut.is_alone)
     age = state.get(AGE, 0.0) + np.array([cut.share, cut.share * cut.steps])
     young_steps = rules.young_steps_per_example * cut.examples
     youth = unit(max(rules.young_passes / age[0], young_steps / age[1]))

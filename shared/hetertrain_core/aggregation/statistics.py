@@ -34,6 +34,9 @@ CEILING_GROWTH, CEILING_MAX = 1 + 1 / 128, 2.0**60
 """A trained model's ceiling on the median norm doubles in 89 versions, and ends at the maximum."""
 UNMEASURED_GROWTH = 1 + 1 / 48
 """It doubles in 34 steps whose agreement is unknown, because nothing else lifts it for them."""
+ALONE_VERSIONS = 4
+"""A node trains alone once this many versions have no other node's work. Journals are replayed with
+it, so a change needs a new recipe."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,8 +181,16 @@ class FleetStatistics:
         concurrent = whole if is_first_pass else own + self._missed(partial, fleet)
         least = algorithm.divisor(own, concurrent, whole, weights.fleet_share)
         examples = cap / recipe.weighing.examples_cap_medians
-        phase = Together(own / whole, least / whole, is_first_pass, attendance.steps, examples)
+        is_alone = self._is_alone(partial) and not recipe.old_lone_push
+        shares = own / whole, least / whole
+        phase = Together(*shares, is_first_pass, attendance.steps, examples, is_alone)
         return AggregationTerms(replace(weights, fleet_share=least / known), heard, phase)
+
+    def _is_alone(self, partial: Partial) -> bool:
+        """Tell whether one node has made ``partial`` and the last ``ALONE_VERSIONS`` versions."""
+        newest = max((each.version for each in self.samples.values()), default=0)
+        recent = {n for n, each in self.samples.items() if each.version > newest - ALONE_VERSIONS}
+        return len(recent | partial.nodes()) == 1
 
     def _missed(self, partial: Partial, fleet: Mass) -> float:
         """Return the mass of the other nodes that were merged since an update's base version, as

@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 
 from hetertrain_core import codec
 from hetertrain_core.aggregation.bound import keep_variances, shortening
-from hetertrain_core.aggregation.fleet_step import Phase, norm_of
+from hetertrain_core.aggregation.fleet_step import Apart, Phase, norm_of
 from hetertrain_core.aggregation.server_step import MeanDelta, ServerOptimizer, server_step
 from hetertrain_core.learning import algorithm
 from hetertrain_core.learning.batch_norm.layers import (
@@ -152,6 +152,8 @@ class BaseGroup:
         corrected. Once those are as many as the updates, the bound is one usual update for each
         node. A single update's threshold shrinks to that more slowly.
         """
+        if not usual.norm_median:
+            return 1.0
         masses = {item.node: item.mass for item in items}.values()
         mass = max(
             sum(item.mass for item in items) * (1 - lag / len(items)),
@@ -334,7 +336,8 @@ def aggregate(
     counts as 1. A partial that was admitted in time and delayed afterwards counts with the discount
     of ``max_lag``.
 
-    Work on older versions is shortened to what is ``usual`` at ``checkpoint`` (``bound``).
+    Work on older versions is shortened to what is ``usual`` at ``checkpoint`` (``bound``). Turns
+    that repeat a correction count for less.
 
     ``variances`` are the places of running variances, which stay above zero. The fixed statistics
     of BatchNorm ``layers`` stay as they are, unless there is a ``decision``.
@@ -351,15 +354,16 @@ def aggregate(
     assert partial.contributions, "a cut has at least one update"
     fleet = weights.fleet_share, fleet_mass or Mass()
     usual = Statistics() if usual is None or recipe.old_bounds else usual
-    terms, grouped = [], partial.grouped() if usual.norm_median else {}
+    terms, grouped = [], partial.grouped()
     for version, group in sorted(partial.groups.items()):
         lag = min(checkpoint.version - version, max_lag)
         discount = algorithm.relative_discount(
             weights.discount(lag), mean_discount, recipe.weighing
         )
-        if version < checkpoint.version and grouped:
-            behind = checkpoint.version - version
-            discount *= group.shortening(grouped[version], usual, recipe, behind)
+        items, behind = grouped[version], checkpoint.version - version
+        bounded = group.shortening(items, usual, recipe, behind) if behind > 0 else 1.0
+        has_turns = isinstance(phase, Apart) and not recipe.old_late_turns
+        discount *= min(bounded, _new_share(items, discount, behind) if has_turns else 1.0)
         terms.append((group, discount * group.examples_cap * 2.0**-codec.FRACTION_BITS))
 
     def mean() -> MeanDelta:
@@ -395,6 +399,15 @@ def aggregate(
         integers = merge_integers(integers, partial.integers)
     integers = settle(layers, checkpoint.vector, vector, integers, decision)
     return Checkpoint(checkpoint.version + 1, vector, integers)
+
+
+def _new_share(turns: Sequence[Contribution], discount: float, lag: int) -> float:
+    """Return the share of one base version's ``turns`` that repeats no correction. A node's turns
+    on one version have not built on each other, so only their mean counts.
+    """
+    base = turns[0].base_version
+    share = algorithm.late_turn_share(discount, (base + 1) / (base + 1 + lag))
+    return share * len({each.node for each in turns}) / len(turns)
 
 
 def _add_move(vector: Vector, move: NDArray[np.float64], share: float) -> None:

@@ -292,6 +292,20 @@ def relative_discount(discount: float, mean_discount: float, rules: Weighing) ->
     return min(discount / mean_discount, rules.discount_max)
 
 
+def late_turn_share(discount: float, age: float) -> float:
+    """Return the share of a turn that counts, because the versions since its base have made the
+    rest of its correction. A turn of up to twice the fleet's usual lag counts in full.
+
+    Args:
+        discount: its ``relative_discount``. With the default exponent, the fourth power of that is
+            the usual lag over its own, each plus one.
+        age: the share of the job's versions that its base has. The older the model was, the more of
+            a turn is its node's own direction, which no other node has repeated.
+    """
+    square = discount * discount
+    return min(max(2 * square * square, age * age * age), 1.0)
+
+
 # 4. How the server steps: model += server_rate * sum(weight * delta) / divisor
 
 

@@ -335,7 +335,7 @@ class BatchNorm:
 class Recipe:
     """One setting of the learning method."""
 
-    name: str = "0.10"
+    name: str = "0.11"
     """What journals call it: the release that introduced its weights and its server step."""
     schedule: Schedule = Schedule()
     stopping: Stopping = Stopping()
@@ -358,6 +358,13 @@ class Recipe:
     unless its statistics are fixed."""
     old_ceiling: bool = False
     """In a recipe for old journals, a trained model's median norm never exceeds its ceiling."""
+    old_lone_push: bool = False
+    """In a recipe for old journals, a node that trains alone gets momentum too."""
+    old_late_turns: bool = False
+    """In a recipe for old journals, turns that repeat a correction count like any others."""
+    old_fixing: bool = False
+    """In a recipe for old journals, a trained model keeps a median norm above its ceiling when
+    BatchNorm's statistics are fixed."""
 
     def vary(self, **parts: dict[str, float]) -> Recipe:
         """Return a recipe with other numbers, as in ``vary(schedule={"turn_steps": 32})``.

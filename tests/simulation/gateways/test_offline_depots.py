@@ -203,6 +203,17 @@ def test_a_gateway_says_why_its_vehicles_cannot_build_on_each_other(depot, logge
     assert reason in said["reason"]
 
 
+def test_an_outages_turns_reach_the_cloud_together_without_local_versions(depot):
+    fleet = depot({"local_after_seconds": None})
+    start, counted = fleet.cloud.driver.machine.checkpoint, len(fleet.ledger.counted)
+    drive_all(fleet)
+
+    run(fleet, OUTAGE_SECONDS)
+
+    assert len(fleet.ledger.counted) == counted + 6
+    assert fleet.cloud.driver.machine.checkpoint.version == start.version + 1
+
+
 def test_a_gateway_without_the_memory_makes_no_local_versions(depot, logged):
     fleet = depot()
     fleet.gateways[0].driver._local.bytes_max = 100

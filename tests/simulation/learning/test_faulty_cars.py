@@ -54,6 +54,21 @@ def test_a_job_suspends_faulty_cars_and_undoes_their_harm_without_an_operator():
     assert outcome.error < 0.25  # The noise is 0.15.
 
 
+def test_reversed_targets_leave_a_pretrained_model_no_worse_than_it_began():
+    outcome = run(Case("target_sign", PRETRAINED, model="adamw", days=5))
+
+    assert outcome.num_suspended
+    assert not outcome.num_mistaken
+    assert outcome.error < 0.2  # That of the pretrained model.
+
+
+@pytest.mark.soak
+def test_a_stuck_sensor_does_not_undo_a_pretrained_model_once_its_statistics_are_fixed():
+    outcome = run(Case("stuck", PRETRAINED, model="adamw", seed=41, days=3))
+
+    assert outcome.worst_factor <= PRETRAINED_FACTOR_MAX
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("route", ["direct", "offline"])
 def test_a_faulty_first_car_does_not_undo_a_pretrained_model(route):
@@ -101,3 +116,13 @@ def test_a_healthy_backlog_repeats_no_correction(route, are_expected, monkeypatc
     assert discarded or route != "mixed"  # The direct cars have learnt it all meanwhile.
     assert fleet.factors
     assert max(fleet.factors) <= BACKLOG_FACTOR_MAX
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("model", faults.MODELS)
+@pytest.mark.parametrize("route", ["unchained", faults.DEPOTS])
+def test_a_backlog_without_local_versions_repeats_no_correction(model, route):
+    outcome = run(Case(HEALTHY, model=model, route=route, seed=3, days=4))
+
+    assert outcome.backlog_factor <= BACKLOG_FACTOR_MAX
+    assert outcome.error < 0.5  # The untrained model has about 1.

@@ -87,6 +87,9 @@ ROUTES = {
     "mixed": Route(1, 1, has_direct_cars=True),
     "unchained": Route(1, 1, has_direct_cars=True, has_local_versions=False),
 }
+DEPOTS = "depots"
+OTHER_ROUTES = {DEPOTS: Route(2, 0, has_local_versions=False)}
+"""These take the way of ``unchained`` into the model, so the table leaves them out."""
 
 
 @dataclass(frozen=True)
@@ -141,7 +144,7 @@ class Outcome:
 
 class FaultyFleet(SimulatedFleet):
     def __init__(self, case, directory, **more):
-        self.case, self.route, self.factors = case, ROUTES[case.route], []
+        self.case, self.route, self.factors = case, (ROUTES | OTHER_ROUTES)[case.route], []
         self.errors, self.averaged, self.ever_suspended = [], [], set()
         route, (task, parameters) = self.route, task_of(case.model, case.onset)
         # A turn takes seconds, and the rest of a longer trip would only be heartbeats.

@@ -235,7 +235,7 @@ class Aggregator(Collector):
         match event:
             case Content():
                 self._work_view = self.view
-                if (config := self._adapt_weights()) is not None:
+                if (config := self._adapt_weights(event)) is not None:
                     persist.append(config)
                 verdict = self._accept(event)
                 if verdict.outcome is UpdateOutcome.MERGED:
@@ -287,17 +287,31 @@ class Aggregator(Collector):
             self._cut_due_at = now
         self.period.gathers_turns = is_wanted
 
-    def _adapt_weights(self) -> ConfigRecord | None:
+    def _adapt_weights(self, content: Content) -> ConfigRecord | None:
         """Choose the weights for the next content; return the record of a change, if any."""
         if (weights := self._usual_weights) is None:
             return None
         if self.view.is_apart:
             crowd, fleet = self.members.crowd, len(self.fleet.samples)
             share = algorithm.turn_share(crowd, fleet, weights.fleet_share, self.recipe.schedule)
-            weights = replace(weights, fleet_share=share)
+            weights = replace(
+                weights, fleet_share=1.0 if share and self._is_backlog(content) else share
+            )
         if weights == self.weights:
             return None
         return self.adopt(self.policy, weights, self.gate.run_id)
+
+    def _is_backlog(self, content: Content) -> bool:
+        """Tell whether a gateway brings more turns than were seen to run at once, and no chain.
+
+        They have not built on each other, and every other offline cell corrects the same error. So
+        they count with their share of the whole fleet.
+        """
+        if isinstance(content, PartialSums) and not content.is_chain:
+            num_updates = len(content.contributions)
+        else:
+            num_updates = len(content.sizes) if isinstance(content, Bundle) else 1
+        return num_updates > max(self.members.crowd, 2)
 
     def adopt(
         self,
@@ -786,6 +800,9 @@ class Aggregator(Collector):
             frees_sums=True,
         )
         self._chains.note(version + 1, shares)
+        if decision and self.fleet.ceiling and not recipe.old_fixing:
+            # The statistics made up most of each norm. Parameters must not inherit their room.
+            usual = replace(usual, norm_median=min(usual.norm_median, self.fleet.ceiling))
         self.statistics[version + 1] = self.fleet.learn(
             closed,
             self.weights,

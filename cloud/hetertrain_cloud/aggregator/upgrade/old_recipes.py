@@ -118,7 +118,8 @@ def _turn_step_of_0_6(weights: Vector, delta: Vector, state: State, cut: Apart) 
     return {TURNS: np.array([count, usual, early_norm])}
 
 
-_OF_0_9 = replace(RECIPE, name="0.9+turns", server_step=_StepOf09(), old_ceiling=True)
+_OF_0_10 = replace(RECIPE, name="0.10", old_lone_push=True, old_late_turns=True, old_fixing=True)
+_OF_0_9 = replace(_OF_0_10, name="0.9+turns", server_step=_StepOf09(), old_ceiling=True)
 _CONTINUED = replace(_OF_0_9, name="0.9", old_batch_norm_turns=True)
 _OF_0_7 = replace(_CONTINUED, name="0.7", old_bounds=True)
 _OF_0_6 = replace(_OF_0_7, name="0.6", old_turn_step=_turn_step_of_0_6)
@@ -128,7 +129,7 @@ _OF_0_4 = replace(
 )
 RECIPES = {
     recipe.name: recipe
-    for recipe in (_OF_0_4, _OF_0_5, _OF_0_6, _OF_0_7, _CONTINUED, _OF_0_9, RECIPE)
+    for recipe in (_OF_0_4, _OF_0_5, _OF_0_6, _OF_0_7, _CONTINUED, _OF_0_9, _OF_0_10, RECIPE)
 }
 """All recipes that a release's journal can name."""
 

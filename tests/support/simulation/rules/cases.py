@@ -23,6 +23,7 @@ FIGURES = {
     "error": "final error",
     "course": "mean error over the run",
     "worst": "worst version's error",
+    "backlog": "error after a backlog",
     "megabytes": "traffic",
     "steps": "steps",
 }
@@ -120,7 +121,7 @@ def _faulty(fault, **more):
     def case(seed):
         with capture_logs():
             found = faults.run.__wrapped__(faults.Case(fault, seed=seed, **{"days": 5} | more))
-        return {"error": found.error, "worst": found.worst_factor}
+        return {"error": found.error, "worst": found.worst_factor, "backlog": found.backlog_factor}
 
     return case
 
@@ -212,6 +213,13 @@ CASES = {
     "wrong unit, offline depots": _faulty("unit", model="adamw", route="offline"),
     "one depot beside direct cars": _faulty(faults.HEALTHY, route="mixed"),
     "scaled updates in a backlog": _faulty("scaled", route="unchained"),
+    "depots without local versions": _faulty(
+        faults.HEALTHY, model="adamw", route=faults.DEPOTS, days=4
+    ),
+    "one depot without local versions": _faulty(
+        faults.HEALTHY, model="adamw", route="unchained", days=4
+    ),
+    "stuck sensors, pretrained": _faulty("stuck", onset=faults.PRETRAINED, model="adamw", days=3),
     "scaled updates from the start": _faulty("scaled", route="offline"),
     "scaled updates, pretrained": _faulty("scaled", onset=faults.PRETRAINED, model="adamw"),
     "pretrained model after a shift": Training(
@@ -220,6 +228,7 @@ CASES = {
         learning={"task_parameters": {"model": "adamw", "is_pretrained": True}},
     ),
     "buses in an offline depot": _buses,
+    "deep, one node": Training(_online(1, 60), "deep"),
     "wide, one node": Training(_online(1, 400), "wide"),
     "memorised examples": Training(_online(2, 250), task=f"{_OWN}:Memorised"),
     "few rows, one node": Training(_online(1, 300), task=f"{_OWN}:FewRows"),

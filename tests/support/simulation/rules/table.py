@@ -366,7 +366,7 @@ RULES = {
             "late work is bounded by the newest median",
             "scaled updates in a backlog",
             "worst",
-            edit(update.aggregate, "version < checkpoint.version and grouped", "False"),
+            edit(update.aggregate, "behind > 0", "False"),
         ),
         _rule(
             "a run's first threshold is the model's norm",

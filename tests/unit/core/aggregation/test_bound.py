@@ -2,11 +2,13 @@
 
 import json
 from dataclasses import replace
+from itertools import chain
 
 import numpy as np
 import pytest
 
 from hetertrain_cloud.aggregator.journal import new_machine
+from hetertrain_cloud.aggregator.merge.rules import JobRules
 from hetertrain_cloud.aggregator.upgrade.old_recipes import RECIPES
 from hetertrain_core import codec
 from hetertrain_core.aggregation.bound import Start
@@ -17,6 +19,7 @@ from hetertrain_core.aggregation.update import Partial
 from hetertrain_core.learning.layout import ParameterLayout
 from hetertrain_core.learning.policy import SYNC_PRESETS, Statistics, WeightPolicy
 from hetertrain_core.learning.strategies import AUTO, StrategyConfig
+from hetertrain_core.protocol.events import AggregationRecord, Attendance
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.messages import UpdateOutcome
 from hetertrain_core.protocol.model import Checkpoint
@@ -81,6 +84,44 @@ def test_late_work_is_shortened_to_the_trained_models_threshold(way, value, base
     assert least < moved_by(cloud, carried(late, way, usual)) < 0.31
 
 
+def backlog_of(cloud, nodes, way, base, gateway="gateway"):
+    """Return a gateway's batch with one turn of norm 1 for each of these names."""
+    usual, partial = cloud.statistics[base], Partial()
+    updates = [replace(update_of(cloud, n, 1.0, base), seq=100 + i) for i, n in enumerate(nodes)]
+    if way == "bundle":
+        return bundle_of(gateway, 1, None, list(map(pack, updates)), "", {base: usual})
+    for update in updates:
+        partial.add(update, codec.parse(update.payload, SIZE), usual)
+    return sums_of(gateway, 1, None, partial, "", [])
+
+
+@pytest.mark.parametrize("way", ["bundle", "sums"])
+def test_the_backlogs_of_all_cells_together_correct_an_error_at_most_once(way):
+    cloud = cloud_at(50.0)
+    cloud.adopt(cloud.policy, WeightPolicy(), "")
+    cloud.begin(JobRules())
+    cells = {gateway: [f"{gateway}{index}" for index in range(3)] for gateway in "abc"}
+    for node in chain(*cells.values()):
+        moved_by(cloud, update_of(cloud, node, 1.0))
+
+    moves = [moved_by(cloud, backlog_of(cloud, 2 * cells[name], way, 9, name)) for name in cells]
+
+    assert moves[0] == pytest.approx(1 / 3, rel=1e-3)
+    assert 0.8 < sum(moves) <= 1
+
+
+@pytest.mark.parametrize("way", WAYS[:4])
+@pytest.mark.parametrize(
+    ("base", "lag", "least", "most"), [(4, 1, 0.8, 0.9), (4, 15, 0.05, 0.07), (200, 15, 0.35, 0.5)]
+)
+def test_a_late_turn_counts_little_while_the_model_is_young(way, base, lag, least, most):
+    cloud = cloud_at(50.0)
+    train(cloud, [1.0] * (base + lag))
+    late = carried(update_of(cloud, "late", 1.0, base), way, cloud.statistics[base])
+
+    assert least < moved_by(cloud, late) < most
+
+
 def test_late_work_gives_the_same_bits_on_each_exact_way():
     digests = set()
     for way in WAYS[:3]:
@@ -124,6 +165,52 @@ def test_a_trained_models_threshold_follows_nodes_that_agree_even_after_a_restar
 
     assert cloud.statistics[8].norm_median == pytest.approx(10.0, rel=0.5)
     assert old.statistics[8].norm_median == old.fleet.ceiling < 0.2
+
+
+@pytest.mark.parametrize(("recipe", "is_lifted"), [("0.11", False), ("0.10", True)])
+def test_a_lifted_threshold_falls_to_the_ceiling_when_statistics_are_fixed(recipe, is_lifted):
+    cloud, rng = trained_cloud(recipe=RECIPES[recipe]), np.random.default_rng(0)
+    train(cloud, [10.0] * 8)
+    for index in range(5):  # The nodes no longer agree.
+        moved_by(cloud, update_of(cloud, f"n{index}", -rng.random(SIZE, np.float32)))
+    cloud.replay(update_of(cloud, "n0", 10.0))
+
+    cloud.replay(AggregationRecord(14, None, Attendance(1, True), recipe, {"norm": ((0,), (1,))}))
+
+    assert (cloud.statistics[14].norm_median > 2 * cloud.fleet.ceiling) is is_lifted
+
+
+def pushed_by(senders, recipe="0.11"):
+    """Tell for each version of a fleet that is together whether momentum has moved it."""
+    found = []
+    clouds = [
+        cloud_at(50.0, strategy=StrategyConfig(name), recipe=RECIPES[recipe])
+        for name in (AUTO, "fedavg")
+    ]
+    for node in senders:
+        moves = []
+        for cloud in clouds:
+            cloud.view = FleetView()
+            moves.append(moved_by(cloud, replace(update_of(cloud, node, 10.0), steps=10)))
+        found.append(moves[0] > 1.01 * moves[1])
+    return found
+
+
+def test_a_node_gets_momentum_only_while_another_contributes():
+    pushed = pushed_by("aaaaaa" + "baba" + "aaaaaa")
+
+    assert not any(pushed[:7] + pushed[-3:])
+    assert all(pushed[7:10])
+    assert any(pushed_by("aaaaaa", "0.10"))
+
+
+def test_a_lone_node_still_lifts_a_trained_models_threshold():
+    cloud = trained_cloud()
+    cloud.view = FleetView()
+    for _ in range(10):
+        moved_by(cloud, update_of(cloud, "car", 10.0))
+
+    assert cloud.statistics[10].norm_median == pytest.approx(10.0, rel=1e-3)
 
 
 @pytest.mark.parametrize("healthy", [0, 2])

@@ -62,7 +62,7 @@ def test_a_recipe_that_journals_name_keeps_its_numbers():
 
 
 def test_a_variation_has_its_own_name_and_refuses_unknown_numbers():
-    assert UNCLIPPED.name == "0.10 weighing.norm_limit_medians=1000000000.0"
+    assert UNCLIPPED.name == "0.11 weighing.norm_limit_medians=1000000000.0"
     assert replace(UNCLIPPED, name=RECIPE.name, weighing=RECIPE.weighing) == RECIPE
     with pytest.raises(TypeError, match="turn_length"):
         RECIPE.vary(schedule={"turn_length": 1})
@@ -110,7 +110,7 @@ def test_a_journal_is_replayed_by_its_recipe_and_continued_by_todays(monkeypatch
 def test_a_journal_of_an_unknown_recipe_is_refused():
     journal = train(machine_of(UNCLIPPED), [1.0])
 
-    with pytest.raises(FormatError, match=r"the learning recipe '0\.10 weighing"):
+    with pytest.raises(FormatError, match=r"the learning recipe '0\.11 weighing"):
         replayed(machine_of(RECIPE), journal)
 
 
