@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hetertrain._sandbox.sandbox import kernel_refusal
-from hetertrain._sandbox.stages import InconclusiveError
+from hetertrain._sandbox.stages import InconclusiveError, check_room
 from hetertrain_core.base.errors import StoreError, TaskError
 from hetertrain_core.protocol.frames import read_head
 from hetertrain_core.releases.messages import TaskPackage
@@ -27,6 +27,7 @@ class StoredPackage:
         Raises:
             FrameError: the file is no package.
             InconclusiveError: this kernel cannot hold its sandbox.
+            NoRoomError: the disk is full.
             TaskError: it is damaged.
         """
         if refusal := kernel_refusal(allow_older_landlock=self.allow_older_landlock):
@@ -37,4 +38,8 @@ class StoredPackage:
             raise TaskError(f"{error}; copy it from a backup") from error
         with self.file.open("rb") as file:
             read_head(TaskPackage, file, size_bytes)
-        unpack_archive(self.file, folder)
+        try:
+            unpack_archive(self.file, folder)
+        except TaskError as error:
+            check_room(str(error), folder)
+            raise

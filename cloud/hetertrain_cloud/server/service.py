@@ -49,6 +49,7 @@ from hetertrain_cloud.server.leader.leader_link import LeaderLink
 from hetertrain_cloud.server.leader.listener import Listener
 from hetertrain_cloud.server.leader.returned_orders import ReturnedOrders
 from hetertrain_cloud.server.leader.upkeep import Reconciler
+from hetertrain_cloud.store.work_folders import remove_abandoned
 from hetertrain_core.base.errors import HetertrainError, TransportError
 from hetertrain_core.base.logging import get_logger
 from hetertrain_core.identity.security import Signer, Verifier
@@ -99,6 +100,7 @@ class ControlService:
         self._log = get_logger(part="control")
         self._exit_code = 0
         self._live = LiveFleet()
+        remove_abandoned()  # First, because they may be what has filled the disk.
         self._database = settings.open_database()
         self._database.idle_seconds_max = WRITE_IDLE_SECONDS
         self._authority = open_authority(settings, now())

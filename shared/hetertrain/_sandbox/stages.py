@@ -23,10 +23,12 @@ from typing import IO, Any, NoReturn
 
 from hetertrain._sandbox.sandbox import Sandbox, explain, imitate, python_command
 from hetertrain._sandbox.spare import Spare, take_spare
-from hetertrain._task.failures import describe, place_of
+from hetertrain._task.failures import describe, place_of, without_remedy
 from hetertrain._task.gpu_fallback import blames_gpu, describe_device
-from hetertrain_core.base.errors import TaskError
+from hetertrain_core.base.errors import StoreError, TaskError
 from hetertrain_core.base.startup import preload
+from hetertrain_core.base.text import printable
+from hetertrain_core.storage.full_disk import is_disk_full, names_full_disk
 
 SECONDS = 600.0
 """Of each stage."""
@@ -35,6 +37,8 @@ GRACE_SECONDS = 30.0
 STAGES_MAX = 16
 """So that foreign code cannot extend its time without end."""
 REPLY_BYTES_MAX, TAIL_BYTES = 1 << 24, 500
+ROOM_BYTES_MIN = 1 << 20
+"""A disk that cannot take this much after a failure is taken to have caused it."""
 _SIGNALLED = "its process was ended by a signal"
 type _Process = subprocess.Popen[bytes] | Spare
 
@@ -78,12 +82,15 @@ def run(
     ``is_own_code`` says that the sandbox's code comes from this user, and not from a cloud. Only
     such code runs on a system that has no sandbox. A question's ``path`` lists further folders to
     import from.
+
+    Raises:
+        NoRoomError: the process has failed, and the disk is full.
     """
     code = None if sandbox is None or sandbox.code is None else str(sandbox.code.absolute())
     if sys.platform != "linux" and is_own_code and sandbox is not None:
         question, sandbox = {**question, "imitated_scratch": str(sandbox.scratch.absolute())}, None
     outcome = StagesOutcome()
-    with tempfile.TemporaryFile() as asked, tempfile.TemporaryFile() as printed:
+    with needing_room(), tempfile.TemporaryFile() as asked, tempfile.TemporaryFile() as printed:
         asked.write(json.dumps({**question, "code": code, "seconds": seconds}).encode())
         asked.seek(0)
         command = python_command(sandbox, *["hetertrain_core.base.startup"] * needs_torch, module)
@@ -100,7 +107,48 @@ def run(
                 outcome.failure = "its process gave a malformed reply"
             finally:
                 process.kill()
+        if outcome.failure:
+            check_room(outcome.failure, None if sandbox is None else sandbox.scratch)
     return outcome
+
+
+class NoRoomError(StoreError):
+    """A task's process cannot work because a disk is full, which is no fault of the task."""
+
+
+def check_room(failure: str, scratch: Path | None = None) -> None:
+    """Raise a ``NoRoomError`` if a full disk explains a failure, whose files must still be there.
+
+    Libraries report a short write in their own words, so this also tries to write a file.
+
+    Args:
+        failure: what has gone wrong.
+        scratch: the folder in which the work has written. The default is that for temporary files.
+    """
+    place = scratch.parent if scratch else Path(tempfile.tempdir or os.getenv("TMPDIR") or "/tmp")  # noqa: S108
+    cause = failure if names_full_disk(failure) else ""
+    try:
+        with tempfile.TemporaryFile(dir=place) as file:
+            file.write(os.urandom(ROOM_BYTES_MIN))
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError as error:
+        cause = str(error.strerror) if is_disk_full(error) else cause
+    if cause:
+        if place.name.startswith("hetertrain-"):  # That folder is about to be removed.
+            place = place.parent
+        quoted = printable(without_remedy(cause))[-TAIL_BYTES:]
+        raise NoRoomError(f"the disk of {place} is full: free some space, and try again ({quoted})")
+
+
+@contextmanager
+def needing_room() -> Iterator[None]:
+    """Raise a ``NoRoomError`` in place of an ``OSError`` about temporary files that found none."""
+    try:
+        yield
+    except OSError as error:
+        check_room(str(error))
+        raise
 
 
 def _start(command: list[str], asked: IO[bytes], printed: IO[bytes], *, may_fork: bool) -> _Process:
@@ -268,6 +316,7 @@ def run_here(
         work(stages)
     except Exception as error:  # the user's code may raise anything
         stages.outcome.failure = stages._describe(error)
+        check_room(stages.outcome.failure)
         stages.outcome.is_certain = not isinstance(error, InconclusiveError)
     return stages.outcome
 

@@ -6,6 +6,7 @@ import psycopg
 from sqlalchemy.exc import IntegrityError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
+from hetertrain._sandbox.stages import NoRoomError
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.store.history import HistoryError
 from hetertrain_core.base.errors import StoreError
@@ -22,7 +23,9 @@ def store_unavailable(error: Exception) -> ProblemError:
     """Log why the database or the disk fails, and return what a caller is told."""
     get_logger().error("request_failed", error=str(error))
     text = "the database or the disk cannot be used right now: see the server's log"
-    if is_disk_full(error):
+    if isinstance(error, NoRoomError):  # Temporary files may have another disk than the state.
+        text = f"in the cloud, {error}"
+    elif is_disk_full(error):
         is_remote = isinstance(getattr(error, "orig", None), psycopg.Error)
         whose = "the disk of the PostgreSQL server" if is_remote else "the cloud's disk"
         text = f"{whose} is full: free some space there or enlarge it, and try again"

@@ -6,7 +6,6 @@ sandbox like a vehicle's, and an installed task is trusted.
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from pathlib import Path
 
 from hetertrain._sandbox.sandbox import Sandbox
 from hetertrain_cloud.control.stored_package import StoredPackage
+from hetertrain_cloud.store.work_folders import work_folder
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.base.folders import TASK_MODULE, module_files
 from hetertrain_core.base.text import first_of, printable
@@ -44,8 +44,8 @@ def folders_for(task: str, package: StoredPackage | None) -> Iterator[TaskFolder
         FrameError: the file is no package.
         TaskError: it is damaged or cannot run here, or the task is not installed.
     """
-    with tempfile.TemporaryDirectory(prefix="hetertrain-task-") as folder:
-        code, scratch = Path(folder) / "code", Path(folder) / "scratch"
+    with work_folder("task") as folder:
+        code, scratch = folder / "code", folder / "scratch"
         if package is None:
             _require_installed(task)
         else:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.schemas.fields import VersionName
 from hetertrain_cloud.store.model_names import with_names
 from hetertrain_cloud.store.records.code_record import code_at
+from hetertrain_cloud.store.work_folders import work_folder
 from hetertrain_core.releases.release import Manifest
 
 RIGHTS = {"job": "versions:read", "release": "releases:read"}
@@ -71,14 +71,14 @@ def opened(stores: Stores, source: str) -> Iterator[ModelSource]:
         file, names = _of_release(stores, stores.database.find(Release, name))
     else:
         file, names = uploaded(stores, "initial_model", source), Names()
-    with tempfile.TemporaryDirectory(prefix="hetertrain-start-") as folder:
+    with work_folder("start") as folder:
         # A job replaces its best model, and a cache drops its files, while a conversion runs.
-        own = Path(folder) / WEIGHTS
+        own = folder / WEIGHTS
         try:
             os.link(file, own)
         except OSError:
             shutil.copyfile(file, own)
-        yield ModelSource(with_names(own, names, Path(folder)), source)
+        yield ModelSource(with_names(own, names, folder), source)
 
 
 def _of_version(stores: Stores, name: str, version: int) -> tuple[Path, Names]:

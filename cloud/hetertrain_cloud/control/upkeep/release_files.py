@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import tempfile
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -41,6 +40,7 @@ from hetertrain_cloud.decisions.canary import WEATHER
 from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.store.file_store import FileStore, FolderStore
 from hetertrain_cloud.store.records.code_record import code_at
+from hetertrain_cloud.store.work_folders import work_folder
 from hetertrain_core.base.errors import HetertrainError, TaskError
 from hetertrain_core.base.logging import get_logger
 from hetertrain_core.base.text import first_of
@@ -142,13 +142,13 @@ def _attempt(
         if job is None:
             raise TaskError(f"the job {release.job} was deleted")
         known = [Manifest.model_validate_json(each.manifest).files for each in before]
-        with tempfile.TemporaryDirectory(prefix="hetertrain-release-") as folder:
-            exported = _export(plane, job, release, Path(folder), told)
+        with work_folder("release") as folder:
+            exported = _export(plane, job, release, folder, told)
             told.names, told.input = spelt_like(_names_of(plane, last), told.names, told.input)
             interface = declare(exported, told.names)
             changes = _check_interface(plane, release, exported, told.input, interface)
             doubts = told.warnings + changes
-            packing = Packing(exported, plane.files, known, Path(folder) / CODE)
+            packing = Packing(exported, plane.files, known, folder / CODE)
         packed, downloads = packing.ways, packing.downloads(before[0].name if before else "")
         serial = Manifest.model_validate_json(last).serial if last else 0
         made_of = facts_of(plane.stores, job, release.name)
