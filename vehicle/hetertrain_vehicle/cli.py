@@ -235,6 +235,8 @@ def _use_running_settings(arguments: argparse.Namespace) -> None:
     if running is None:
         return
     flags = {name: getattr(given, name) for name in flags_of(arguments, type(given))}
+    if not running.job and running.accept_jobs == (flags.get("job"),):
+        del flags["job"]  # An agent with this flag and no task has published it in that form.
     arguments.settings = running.model_copy(update=flags)
     shown = dict(arguments.settings) | arguments.settings.for_applications()
     differing = [flag_name(name) for name in flags if shown[name] != getattr(running, name)]

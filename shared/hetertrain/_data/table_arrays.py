@@ -328,7 +328,10 @@ class _Source:
 
     def _coded(self, index: int) -> CodedCells:
         if isinstance(column := self._cells[index], StoredNumbers):
-            coded = column.stored.combine_chunks().dictionary_encode(null_encoding="encode")
+            stored = column.stored.combine_chunks()
+            if stored.type == "halffloat":  # pyarrow 25 cannot encode these.
+                stored = stored.cast("float32")
+            coded = stored.dictionary_encode(null_encoding="encode")
             return CodedCells(
                 list(map(_text, coded.dictionary.to_pylist())), coded.indices.to_numpy()
             )
