@@ -4,6 +4,7 @@ from contextlib import ExitStack, contextmanager
 from math import inf
 from typing import NamedTuple
 
+from hetertrain_cloud.aggregator.merge.aggregator import Aggregator
 from hetertrain_cloud.aggregator.merge.chain_shares import ChainShares
 from hetertrain_cloud.decisions.batch_norm_watch import BatchNormWatch
 from hetertrain_cloud.decisions.report_panel import Panel
@@ -202,6 +203,12 @@ RULES = {
             edit(momentum.push, "elif bears_noise", "elif len(own) > 1"),
         ),
         _rule(
+            "a node that trains alone gets no push",
+            "deep, one node",
+            "error",
+            edit(FleetStatistics._is_alone, "== 1", "== 0"),
+        ),
+        _rule(
             "the median norm rises at once",
             "deep, slow_mixed",
             "error",
@@ -369,6 +376,18 @@ RULES = {
             edit(update.aggregate, "behind > 0", "False"),
         ),
         _rule(
+            "a backlog of turns counts with its share of the fleet",
+            "depots without local versions",
+            "backlog",
+            edit(Aggregator._is_backlog, "return num_updates >", "return 0 >"),
+        ),
+        _rule(
+            "turns that repeat a correction count for less",
+            "one depot without local versions",
+            "backlog",
+            edit(update.aggregate, "if has_turns", "if False"),
+        ),
+        _rule(
             "a run's first threshold is the model's norm",
             "scaled updates from the start",
             "error",
@@ -386,6 +405,12 @@ RULES = {
             "pretrained model after a shift",
             "course",
             edit(algorithm.trained_median_max, "return max(", "return ceiling or max("),
+        ),
+        _rule(
+            "it returns when statistics are fixed",
+            "stuck sensors, pretrained",
+            "worst",
+            edit(Aggregator._aggregate, "if decision and", "if False and"),
         ),
         _rule(
             "an offline depot's turns come in ever rarer rounds",
