@@ -100,6 +100,9 @@ class OldModel:
     """The unit of that signal, or an empty text if it was not converted."""
     horizon_seconds: float | None = None
     """How many seconds ahead it predicted its target."""
+    axes: dict[str, tuple[str | None, ...]] = field(default_factory=dict)
+    """What each axis of a tensor follows, where running the model cannot show it: ``"signals"``,
+    ``"classes"`` or None, as in ``{"aux.weight": ("classes", None)}``."""
 
 
 class Task(ABC):

@@ -9,15 +9,21 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from hetertrain._task.conversion.probe import Axis, ModelAxis, ModelProbe, Owners, Tensors
+from hetertrain._task.conversion.probe import ModelAxis, ModelProbe, Owners, Tensors
 from hetertrain._task.conversion.report import HOOK, refusal
+from hetertrain._task.conversion.watching import Axis
 from hetertrain._task.names import Names, moved, positions
+from hetertrain_core.base.errors import TaskError
 from hetertrain_core.base.text import first_of
 
 Kind = Literal["signals", "classes", "units"]
-ATTRIBUTES = {"signals": "input_signals", "classes": "output_classes"}
+ATTRIBUTES: dict[Kind, str] = {"signals": "input_signals", "classes": "output_classes"}
 NAMES_SHOWN = 6
+LINE_CHARACTERS_MAX = 170
+"""Only 500 characters of an error reach the operator."""
 OWN_CONVERSION = f"Convert it in {HOOK}, and set the old model's names there to the new ones"
+Declared = Mapping[Axis, Kind | None]
+"""What the task's ``convert_weights`` says that some axes follow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,11 +36,18 @@ class AxisMove:
     old_length: int
     peers: Mapping[int, Sequence[int]] = field(default_factory=dict, compare=False)
     """For each entry of a new class, the entries that do the same for the old classes."""
+    is_assumed: bool = field(default=False, compare=False)
+    """Whether the new entries are taken to be the last only because no names place them."""
 
     @property
     def index(self) -> Tensor:
         """``sources`` as a tensor."""
         return torch.tensor(self.sources)
+
+    @property
+    def kept(self) -> Tensor:
+        """The new positions that have an old one."""
+        return (self.index >= 0).nonzero()[:, 0]
 
     @property
     def removed(self) -> list[int]:
@@ -68,6 +81,20 @@ class Moves:
     notes: list[str] = field(default_factory=list)
     is_probed: bool = True
     """False: the axes of the named signals or classes are known only by their lengths."""
+    named: dict[Kind, AxisMove] = field(default_factory=dict)
+    """The changes of the declared signals and classes themselves."""
+    explained: set[ModelAxis] = field(default_factory=set)
+    """The axes of the input and the output whose meaning the task declares."""
+
+    def fitting(self, kind: Kind, lengths: tuple[int, int]) -> AxisMove | None:
+        """Return how an axis of an old and a new length would follow the signals or the classes."""
+        if (named := self.named.get(kind)) is None:
+            return None
+        plain = _spread(named, torch.arange(len(named.sources)))
+        known = (
+            each for each in self.tensors.values() if each.kind == kind and not each.is_assumed
+        )
+        return next((m for m in (plain, *known) if (m.old_length, len(m.sources)) == lengths), None)
 
     @property
     def class_counts(self) -> set[int]:
@@ -93,11 +120,15 @@ def changed_axes(old: Tensors, built: Tensors) -> dict[Axis, tuple[int, int]]:
 class AxisSearch:
     """The search for the axes of signals and classes in one pair of models."""
 
-    def __init__(self, probe: ModelProbe, old: Tensors, before: Names, now: Names) -> None:
+    def __init__(
+        self, probe: ModelProbe, old: Tensors, names: tuple[Names, Names], declared: Declared
+    ) -> None:
+        """``names`` are those of the old and of the new model."""
+        before, now = names
         if now.classes == now.signals and not before.classes:  # An autoencoder names its outputs.
             before = replace(before, classes=before.signals)
         self._probe, self._old, self._before, self._now = probe, old, before, now
-        self._changed = changed_axes(old, probe.built)
+        self._changed, self._declared = changed_axes(old, probe.built), declared
         self._moves = Moves()
 
     def run(self, *, has_signals_last: bool) -> Moves:
@@ -106,45 +137,114 @@ class AxisSearch:
         Raises:
             TaskError: the change is ambiguous, or the declared names do not fit the tensors.
         """
-        inputs, outputs = (self._probe.sites(is_input=each) for each in (True, False))
-        signals = self._follow("signals", inputs[-1:] if has_signals_last else inputs)
-        classes = self._follow("classes", outputs)
-        if signals and not self._now.classes:
+        probe, moves = self._probe, self._moves
+        inputs, every = (probe.sites(is_input=each) for each in (True, False))
+        outputs = [site for site in every if probe.places[site.number][0] == 0]
+        self._follow("signals", inputs[-1:] if has_signals_last else inputs)
+        self._follow("classes", outputs)
+        if (signals := moves.named.get("signals")) and not self._now.classes:
             self._follow_echo(signals, outputs)
-        # No probe reaches a loss's class weights, or a decoder whose error is the output.
-        named = [_spread(m, torch.arange(len(m.sources))) for m in (signals, classes) if m]
-        known = [*self._moves.tensors.values(), *named]
-        for axis in sorted(self._changed.keys() - self._moves.tensors.keys()):
-            for move in known:
-                if self._changed[axis] == (move.old_length, len(move.sources)):
-                    self._add({axis: move})
-        for move in filter(None, (signals, classes)):
-            self._check(move)
-        return self._moves
+        for site in every:
+            if (number := probe.counterparts.get(site.number, site.number)) != site.number:
+                self._follow_counterpart(site, replace(site, number=number))
+        if moves.named:
+            self._follow_lengths()
+            for site in (*inputs, *every):
+                self._follow_owners(site)
+        assumed = {
+            (m.old_length, len(m.sources)): m for m in moves.tensors.values() if m.is_assumed
+        }
+        for axis in self._changed.keys() - moves.tensors.keys():
+            if move := assumed.get(self._changed[axis]):
+                moves.tensors[axis] = move
+        return moves
 
-    def _follow(self, kind: Kind, sites: Sequence[ModelAxis]) -> AxisMove | None:
-        """Record the axes that follow the signals or the classes; return their named change."""
+    def _follow(self, kind: Kind, sites: Sequence[ModelAxis]) -> None:
+        """Record the axes that follow the signals or the classes, and their named change."""
         before, now = getattr(self._before, kind), getattr(self._now, kind)
+        exact = [site for site in sites if site.length == len(now)]
+        if exact and (len({site.number for site in exact}) == 1 or not exact[0].number):
+            every = self._probe.sites(is_input=exact[0].is_input)
+            self._moves.explained |= {site for site in every if site.number == exact[0].number}
         if not (before and now):
             if self._changed.keys() - self._moves.tensors.keys():
                 self._follow_unnamed(kind, [s for s in sites if not now or s.length >= len(now)])
-            return None
+            return
         if before == now:
-            return None
+            return
         places = positions(before)
         move = AxisMove(kind, tuple(places.get(name, -1) for name in now), len(before))
+        self._moves.named[kind] = move
         self._moves.notes.append(_describe(kind, before, now))
-        exact = [site for site in sites if site.length == len(now)]
         found = {site: axes for site in exact if (axes := self._fitting(site, move))}
         if len(before) == len(now) and len({frozenset(each) for each in found.values()}) > 1:
-            problem = f"several axes of the model have as many entries as it has {kind}"
-            raise refusal(problem, OWN_CONVERSION)
+            found = self._chosen(kind, found)
         for site in found or exact[:1]:
             self._add(found.get(site, {}), site, move)
         if not found and kind == "classes" and len(before) != len(now):
             self._follow_last(move, [site for site in sites if site.length > len(now)])
         self._moves.is_probed &= any(each.kind == kind for each in self._moves.tensors.values())
-        return move
+
+    def _chosen(
+        self, kind: Kind, found: Mapping[ModelAxis, dict[Axis, AxisMove]]
+    ) -> dict[ModelAxis, dict[Axis, AxisMove]]:
+        """Choose among axes of the same length. The classes are those of the first output."""
+        first = {site: axes for site, axes in found.items() if not (site.is_input or site.number)}
+        named = {s: a for s, a in found.items() if kind in map(self._declared.get, a)}
+        if len({frozenset(each) for each in first.values()}) == 1:
+            return first
+        if not named:
+            raise unsettled(self._old, {min(axes): kind for axes in found.values()})
+        return named
+
+    def _follow_counterpart(self, site: ModelAxis, original: ModelAxis) -> None:
+        """Let an output of training mode, or of a copy, change as that of eval mode does."""
+        if original in self._moves.explained:
+            self._moves.explained.add(site)
+        if move := self._moves.sites.get(original):
+            others = site.length - len(self._now.classes or move.sources)
+            self._add(self._fitting(site, move, others), site, move)
+
+    def _follow_lengths(self) -> None:
+        """Move the axes that the task has declared, and those whose lengths change with the names.
+
+        No probe reaches a loss's class weights, or a decoder whose error is the output.
+        """
+        moves = self._moves
+        for name, axis in sorted({*self._changed, *self._declared}):
+            lengths = self._old[name].shape[axis], self._probe.built[name].shape[axis]
+            kind, known = self._declared.get((name, axis)), moves.tensors.get((name, axis))
+            if kind in moves.named and (known is None or known.is_assumed):
+                if (move := moves.fitting(kind, lengths)) is None:
+                    problem = f"axis {axis} of tensor {name!r} has other entries than the {kind}"
+                    raise refusal(problem, f"Convert it in {HOOK}, and give it None in old.axes")
+                moves.tensors[name, axis] = move
+            elif known is None and (name, axis) not in self._declared:
+                fitting = {m for each in moves.named if (m := moves.fitting(each, lengths))}
+                if len({move.sources for move in fitting}) > 1:
+                    raise unsettled(self._old, {(name, axis): "classes"})
+                if fitting:
+                    moves.tensors[name, axis] = min(fitting, key=lambda move: move.kind)
+
+    def _follow_owners(self, site: ModelAxis) -> None:
+        """Let a further input or output follow the names, if one of its tensors does."""
+        moves = self._moves
+        named = {a: m for a, m in moves.tensors.items() if len(m.sources) == site.length}
+        is_known = site in moves.explained or (
+            site in moves.sites and not moves.sites[site].is_assumed
+        )
+        if is_known or not named:
+            return
+        for axis, owners in self._probe.owners(site).items():
+            move = named.get(axis)
+            if move and not move.is_assumed and owners.equal(torch.arange(site.length)):
+                assumed = {a for a, each in moves.tensors.items() if each.is_assumed}
+                fitting = self._fitting(site, move)
+                moves.tensors |= {
+                    a: fitting[a] for a in fitting.keys() - (moves.tensors.keys() - assumed)
+                }
+                moves.sites[site] = move
+                return
 
     def _follow_last(self, move: AxisMove, sites: Iterable[ModelAxis]) -> None:
         """Follow classes that come after other values on their axis, as behind a detector's box."""
@@ -161,13 +261,13 @@ class AxisSearch:
         for site in sites:
             owners = self._probe.owners(site)
             axis = min(owners.keys() & self._changed.keys(), default=None)
-            if axis is None:
+            if axis is None or any(map(self._declared.get, owners)):
                 continue
             old_length, length = self._changed[axis]
             added, rest = divmod(length - old_length, int((owners[axis] == 0).sum()))
             if not rest and added < 0:
                 raise refusal(f"it has more {kind}, and nothing says which to drop", _name(kind))
-            move = appended(kind, site.length - added, site.length)
+            move = replace(appended(kind, site.length - added, site.length), is_assumed=True)
             names = getattr(self._now, kind)
             others = site.length - len(names) if names else 0
             if (
@@ -202,12 +302,15 @@ class AxisSearch:
             (self._probe.draws[0][s.number].shape, s.axis) for s in self._moves.sites if s.is_input
         }
         for site in outputs:
-            if site.length == len(move.sources) and (axes := self._fitting(site, move)):
+            axes = self._fitting(site, move) if site.length == len(move.sources) else {}
+            if axes and self._declared.keys().isdisjoint(axes):
                 shape = self._probe.outputs[site.number].shape
                 # A row of unchanged length may as well have classes or targets.
                 is_row = len(shape) == 2 and site.length == move.old_length
                 if is_row or (shape, site.axis) not in places:
                     problem = "an output has one entry for each signal, and may follow them"
+                    if site.number:
+                        continue  # The search for doubts gives the line that settles it.
                     raise refusal(problem, f"Declare output_classes, or convert it in {HOOK}")
                 self._moves.tensors |= axes
                 self._moves.sites[site] = move
@@ -240,20 +343,24 @@ class AxisSearch:
         if site and move:
             self._moves.sites[site] = move
 
-    def _check(self, move: AxisMove) -> None:
-        """Refuse a named change that would leave a tensor in its old order."""
-        if move.kind == "signals" and move.is_appended:
-            return  # A layer that reads only some signals grows as a wider one, if verified.
-        if not any(each.kind == move.kind for each in self._moves.tensors.values()):
-            problem = f"its {move.kind} differ, but no axis of a tensor clearly follows them"
-            raise refusal(problem, OWN_CONVERSION)
-        if move.old_length == len(move.sources):
-            for name in sorted(
-                self._old.keys() & self._probe.built.keys() - self._probe.used.keys()
-            ):
-                if move.old_length in self._old[name].shape:
-                    problem = f"tensor {name!r} is not used in eval mode, and may follow the"
-                    raise refusal(f"{problem} {move.kind}", OWN_CONVERSION)
+
+def unsettled(old: Tensors, doubts: Mapping[Axis, Kind | None]) -> TaskError:
+    """Return the refusal for axes that may follow the names, with the line that says they do."""
+    entries = []
+    for name in dict.fromkeys(name for name, _ in sorted(doubts)):
+        entries.append(f"{name!r}: {tuple(doubts.get((name, i)) for i in range(old[name].dim()))}")
+        if len(entries) > 1 and len(", ".join(entries)) > LINE_CHARACTERS_MAX:
+            del entries[-1]
+            break
+    line = f"old.axes |= {{{', '.join(entries)}}}"
+    remedy = f"Add this line to {HOOK}, with None for each axis that does not follow them: {line}"
+    if unplaced := [name for (name, _), kind in sorted(doubts.items()) if kind is None]:
+        remedy = (
+            f"If {unplaced[0]!r} does, put its entries into their new places in {HOOK}. Then add "
+            f"this line, with None for each axis that needs no move: {line}"
+        )
+    problem = "some tensors may follow the changed names, and running the model cannot show it"
+    return refusal(problem, remedy)
 
 
 def _spread(move: AxisMove, owners: Tensor, others: int = 0) -> AxisMove:
@@ -280,7 +387,7 @@ def _spread(move: AxisMove, owners: Tensor, others: int = 0) -> AxisMove:
             if source < 0 and kept and move.kind == "classes":
                 peers[start + offset] = [each + offset % run for each in kept]
         old_length += move.old_length * run
-    return AxisMove(move.kind, tuple(sources), old_length, peers)
+    return AxisMove(move.kind, tuple(sources), old_length, peers, move.is_assumed)
 
 
 def _describe(kind: Kind, before: Sequence[str], now: Sequence[str]) -> str:
@@ -294,6 +401,6 @@ def _describe(kind: Kind, before: Sequence[str], now: Sequence[str]) -> str:
     return f"{kind} matched by name: {'; '.join(parts)}"
 
 
-def _name(kind: str) -> str:
+def _name(kind: Kind) -> str:
     attribute = ATTRIBUTES[kind]
     return f"Declare {attribute} in the task, and set old.{attribute} in {HOOK} if it has none"

@@ -14,7 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from hetertrain._task.conversion.axes import Moves
-from hetertrain._task.conversion.probe import ModelProbe, Tensors
+from hetertrain._task.conversion.probe import ModelProbe, Tensors, View
+from hetertrain._task.conversion.watching import Ids
 from hetertrain._task.tensors import COMPILED
 
 TOLERANCE = 1e-4
@@ -47,26 +48,51 @@ def difference(
 
     ``numbers`` are the outputs to compare. None: the new code cannot run the old model.
     """
-    if (expected := _run_old(probe, old_tensors(probe, old, converted, moves), moves)) is None:
+    # Eval mode's outputs come first, and can be compared even if the old model fails in training.
+    view = None if any(probe.places[each][0] for each in numbers) else probe.views[0]
+    expected = run_old(probe, old_tensors(probe, old, converted, moves), moves, view)
+    if expected is None:
         return None
-    logits, worst = moves.class_counts, 0.0
-    for draw, wanted in zip(probe.draws, expected, strict=True):
-        found = probe.run(converted, draw, logits)
+    worst = 0.0
+    for wanted, found in zip(expected, run_new(probe, converted, moves, view), strict=True):
         for number in numbers:
             before, now = wanted[number], found[number]
             for site, move in moves.sites.items():
                 if not site.is_input and site.number == number:
                     if before.shape[site.axis] != move.old_length:
                         return None
-                    kept = (move.index >= 0).nonzero()[:, 0]
-                    before = before.index_select(site.axis, move.index[kept])
-                    now = now.index_select(site.axis, kept)
+                    before = before.index_select(site.axis, move.index[move.kept])
             if before.dim() != now.dim() or any(
                 map(int.__gt__, before.shape, now.shape, strict=True)
             ):
                 return None
             worst = max(worst, gap(before, now[tuple(map(slice, before.shape))]))
     return worst
+
+
+def run_new(
+    probe: ModelProbe, tensors: Tensors, moves: Moves, view: View | None = None
+) -> Iterator[list[Tensor]]:
+    """Yield the new model's outputs for each draw, without those of new signals and classes."""
+    for number, draw in enumerate(probe.draws):
+        ids = _ids(probe, moves, number, is_old=False)
+        found = probe.run(tensors, draw, moves.class_counts, view=view, ids=ids)
+        for site, move in moves.sites.items():
+            if not site.is_input and site.number < len(found):
+                found[site.number] = found[site.number].index_select(site.axis, move.kept)
+        yield found
+
+
+def _ids(probe: ModelProbe, moves: Moves, draw: int, *, is_old: bool) -> Ids:
+    """Return the ids of the kept names, for the lookups that follow them. Each draw starts with
+    another name, because an example input may have few ids.
+    """
+    found: dict[str | int, Tensor] = {}
+    for axis in probe.lookups.keys() & moves.tensors.keys():
+        if (move := moves.tensors[axis]).kind != "units" and len(kept := move.kept):
+            kept = kept.roll(draw * -(len(kept) // -len(probe.draws)))
+            found[axis[0]] = found[len(move.sources)] = move.index[kept] if is_old else kept
+    return found
 
 
 def gap(wanted: Tensor, found: Tensor) -> float:
@@ -79,7 +105,10 @@ def gap(wanted: Tensor, found: Tensor) -> float:
     return float(share.nan_to_num(inf, inf))
 
 
-def _run_old(probe: ModelProbe, tensors: Tensors, moves: Moves) -> list[list[Tensor]] | None:
+def run_old(
+    probe: ModelProbe, tensors: Tensors, moves: Moves, view: View | None = None
+) -> list[list[Tensor]] | None:
+    """Return the old model's outputs for each draw, or None if the new code cannot run it."""
     draws = [list(each) for each in probe.draws]
     for site, move in moves.sites.items():
         for draw in draws if site.is_input else ():
@@ -91,7 +120,10 @@ def _run_old(probe: ModelProbe, tensors: Tensors, moves: Moves) -> list[list[Ten
     # A model may keep its sizes as attributes. Wrong guesses fail, or show as a difference.
     for sizes in ({}, named, lengths, _shifted(moves)):
         with suppress(Exception), _resized(probe.model, tensors, sizes):
-            return [probe.run(tensors, draw, logits) for draw in draws]
+            return [
+                probe.run(tensors, draw, logits, view=view, ids=_ids(probe, moves, i, is_old=True))
+                for i, draw in enumerate(draws)
+            ]
     return None
 
 

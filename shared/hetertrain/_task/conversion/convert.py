@@ -9,6 +9,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from hetertrain._task.conversion.doubts import declared_axes
 from hetertrain._task.conversion.growing import Growth
 from hetertrain._task.conversion.matching import match_tensors, with_branches_moved
 from hetertrain._task.conversion.probe import probing
@@ -32,13 +33,13 @@ def start_from(task: Task, model: nn.Module, layout: ParameterLayout, file: Path
     arrays, metadata = read_start(file)
     old = {name: torch.from_numpy(each) for name, each in arrays.items()}
     before, now, notes = recorded_names(metadata), declared_names(task), []
-    tensors = old
+    tensors, axes = old, {}
     if type(task).convert_weights is not Task.convert_weights:
         state = {place.name: place.shape for place in layout.places}
         fits = now.repeat(before) and all(state.get(n) == each.shape for n, each in old.items())
         if not (fits and CONVERTS_KEY in metadata):  # It would be converted a second time.
             task.convert_weights(given := before.old_model(dict(old)))
-            before, tensors = declared_names(given), given.tensors
+            before, tensors, axes = declared_names(given), given.tensors, given.axes
             notes.append(f"{HOOK} has run first; the other lines are about its result")
     if changes := now.changes(before):
         remedy = f"Undo that, or rescale the weights if they need it, and end {HOOK} with"
@@ -49,14 +50,14 @@ def start_from(task: Task, model: nn.Module, layout: ParameterLayout, file: Path
         tensors, found = match.old | match.local, Conversion(outputs="all tensors fit as they are")
     elif (inputs := task.inputs()) is not None:
         with probing(model, inputs) as probe:
-            moved = with_branches_moved(probe, tensors, before.signals, now.signals)
-            if any(moved.get(name) is not each for name, each in tensors.items()):
+            moved, kinds = with_branches_moved(probe, tensors, before, now)
+            if kinds:
                 match = replace(match_tensors(task, model, layout, moved), unmoved=match.old)
-                remaining = set(map(id, moved.values()))
+                remaining, match.branches = set(map(id, moved.values())), kinds
                 match.dropped += [n for n, each in tensors.items() if id(each) not in remaining]
-                notes.append("the layers that read one signal each have moved with their signals")
+                notes.append(f"the layers for single {' and '.join(kinds)} have moved with them")
             growth = Growth(task, probe, match, json.loads(metadata.get(FROZEN_KEY, "{}")))
-            tensors, found = growth.run(before, now)
+            tensors, found = growth.run(before, now, declared_axes(axes, match))
     elif is_changed:
         problem = "its shapes or names differ, and a conversion must run the model"
         raise refusal(problem, "Let the task's inputs() return an example input")

@@ -8,14 +8,15 @@ thus begins with the old one's function.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from hetertrain._task.conversion.axes import AxisMove
 from hetertrain._task.conversion.comparing import gap
-from hetertrain._task.conversion.probe import Axis, ModelProbe, Tensors
+from hetertrain._task.conversion.probe import ModelProbe, Tensors
+from hetertrain._task.conversion.watching import Axis
 
 CLASS_MARGIN = 2.0
 """A new class's logit begins this far below the mean of the old classes' logits."""
@@ -54,27 +55,40 @@ def refresh(
     probe: ModelProbe,
     tensors: dict[str, Tensor],
     moves: Mapping[Axis, AxisMove],
-    logits: Collection[int],
+    outputs: Callable[[Tensors], Iterator[Tensor]],
 ) -> dict[Axis, AxisMove]:
-    """Give fresh values to the new entries whose values do not affect any output, in place.
+    """Give fresh values to the new entries whose values do not affect the ``outputs``, in place.
 
     Return the axes whose new entries must stay 0. Tensors are tried in the order of their use, so
-    that a unit gets its incoming weights, and then the outgoing ones are seen to matter.
-    ``logits`` is as in ``ModelProbe.run``.
+    that a unit gets its incoming weights, and then the outgoing ones are seen to matter. A layer
+    that ``forward`` does not use only gets the weights that its type shows to be incoming ones.
     """
     order = {name: place for place, name in enumerate(probe.used)}
-    wanted, silent = list(_outputs(probe, tensors, logits)), {}
+    wanted, silent = list(outputs(tensors)), {}
     for name, axis in sorted(moves, key=lambda each: (order.get(each[0], len(order)), each)):
         move = moves[name, axis]
         fresh = _with_fresh(tensors[name], probe.built[name], axis, move)
         if move.kind == "classes" or torch.equal(fresh, tensors[name]):
             continue
-        found = _outputs(probe, tensors | {name: fresh}, logits)
+        if name not in probe.seen:
+            layer = probe.layer_of(name)
+            if axis == _output_axis(layer):
+                tensors[name] = fresh
+            elif move.kind == "units" and not type(layer).__module__.startswith("torch."):
+                tensors[name] = _with_fresh(fresh, torch.zeros_like(fresh), axis, move)
+            continue
+        found = outputs(tensors | {name: fresh})
         if all(gap(*pair) < UNCHANGED for pair in zip(wanted, found, strict=True)):
             tensors[name] = fresh
         else:
             silent[name, axis] = move
     return silent
+
+
+def _output_axis(layer: nn.Module | None) -> int | None:
+    if isinstance(layer, nn.Linear | nn.RNNBase | nn.RNNCellBase | nn.modules.conv._ConvNd):
+        return int(getattr(layer, "transposed", False))
+    return None
 
 
 def add_noise(built: Tensors, tensors: dict[str, Tensor], silent: Mapping[Axis, AxisMove]) -> None:
@@ -103,20 +117,24 @@ def fill_classes(
 
 
 def silence(
-    probe: ModelProbe, tensors: dict[str, Tensor], new: Collection[str], old: Collection[str]
+    probe: ModelProbe,
+    tensors: dict[str, Tensor],
+    new: Collection[str],
+    old: Collection[str],
+    number: int,
 ) -> list[str]:
     """Zero the last layer of each new side branch, such as a residual block; name those layers.
 
-    A layer is on a side branch if all tensors of the ``old`` model still have a gradient without
-    it. It must keep a gradient itself, or it would never learn.
+    A layer is on a side branch if all tensors of the ``old`` model still have a gradient from
+    the output ``number`` without it. It must keep a gradient itself, or it would never learn.
     """
     layers = dict.fromkeys(name.rpartition(".")[0] for name in probe.used if name in new)
-    silenced, reached = list[str](), probe.reach(tensors, 0)
+    silenced, reached = list[str](), probe.reach(tensors, number)
     for layer in reversed(layers):
         own = {name for name in new if name.rpartition(".")[0] == layer}
         if own & reached:
             zeros = {name: torch.zeros_like(tensors[name]) for name in own}
-            after = probe.reach(tensors | zeros, 0)
+            after = probe.reach(tensors | zeros, number)
             if after >= reached & {*old, *own} and reached & {*old}:
                 tensors |= zeros
                 silenced, reached = [layer or min(own), *silenced], after
@@ -126,7 +144,3 @@ def silence(
 def _with_fresh(tensor: Tensor, fresh: Tensor, axis: int, move: AxisMove) -> Tensor:
     entries = (move.index < 0).nonzero()[:, 0]
     return tensor.index_copy(axis, entries, fresh.index_select(axis, entries))
-
-
-def _outputs(probe: ModelProbe, tensors: Tensors, logits: Collection[int]) -> Iterator[Tensor]:
-    return (output for draw in probe.draws for output in probe.run(tensors, draw, logits))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 
 import torch
@@ -10,15 +10,17 @@ from torch import Tensor
 
 from hetertrain._task.conversion import comparing, filling, widths
 from hetertrain._task.conversion.axes import (
-    OWN_CONVERSION,
     AxisMove,
     AxisSearch,
+    Declared,
     Moves,
     changed_axes,
 )
+from hetertrain._task.conversion.doubts import Doubts
 from hetertrain._task.conversion.matching import Match
-from hetertrain._task.conversion.probe import STATISTICS, Axis, ModelProbe, Tensors
+from hetertrain._task.conversion.probe import STATISTICS, ModelProbe, Tensors
 from hetertrain._task.conversion.report import HOOK, NAMES_SHOWN, Conversion, refusal
+from hetertrain._task.conversion.watching import Axis
 from hetertrain._task.interface import Task
 from hetertrain._task.names import Names
 from hetertrain._task.tensors import COMPILED, StateArrays
@@ -35,7 +37,9 @@ class Growth:
     ) -> None:
         """``frozen`` has the fingerprints of the old model's tensors that its file may lack."""
         self._task, self._probe, self._match, self._frozen = task, probe, match, frozen
-        self._weights = match.weights & match.old.keys()
+        pairs = (pair for view in probe.views for pair in view.stand_ins.items())
+        averages = {copy for name, copy in pairs if name in match.weights}  # They may be buffers.
+        self._weights = (match.weights | averages) & match.old.keys()
         self._fresh = [name for name in match.new if name in match.weights]
         self._moves = Moves()
         self._comparable = [
@@ -44,29 +48,29 @@ class Growth:
             if not self._fresh or probe.reach(probe.built, number).isdisjoint(self._fresh)
         ]
         """The outputs that no new layer affects."""
+        self._in_eval = [number for number, (view, _) in enumerate(probe.places) if not view]
 
-    def run(self, before: Names, now: Names) -> tuple[dict[str, Tensor], Conversion]:
+    def run(
+        self, before: Names, now: Names, declared: Declared
+    ) -> tuple[dict[str, Tensor], Conversion]:
         """Return the old and the new tensors in the new model's shapes, and what was filled.
 
         Raises:
             TaskError: the change is ambiguous, or the new entries could never be learnt.
         """
         probe, match = self._probe, self._match
-        search = AxisSearch(probe, match.old, before, now)
+        search = AxisSearch(probe, match.old, (before, now), declared)
         # A SignalTask, which lies in a higher layer, has windows of shape (batch, time, signals).
         self._moves = search.run(has_signals_last=hasattr(type(self._task), "signal_input"))
-        self._moves = moves = self._with_widths() if match.is_resized else self._with_alike()
+        self._moves = moves = self._completed(Doubts(probe, match, self._moves, declared))
         own = {axis: move for axis, move in moves.tensors.items() if axis[0] in match.old}
         tensors = self._placed(moves)
         self._centre_inputs(tensors)
         trained = {axis: move for axis, move in own.items() if axis[0] in self._weights}
-        silent = filling.refresh(probe, tensors, trained, moves.class_counts)
+        silent = filling.refresh(probe, tensors, trained, self._old_outputs(tensors))
         self._check_learns(silent | {a: move for a, move in trained.items() if move.peers})
         filling.fill_classes(probe.built, tensors, trained)
-        if self._fresh and (layers := filling.silence(probe, tensors, self._fresh, self._weights)):
-            moves.notes.append(
-                f"the new {first_of(layers, NAMES_SHOWN)} begin at 0, without effect"
-            )
+        self._silence(tensors)
         is_verified, outputs = self._compare(tensors)
         if not is_verified and any(not a[1] and m.kind == "units" for a, m in silent.items()):
             filling.add_noise(probe.built, tensors, silent)
@@ -84,43 +88,62 @@ class Growth:
     def _placed(self, moves: Moves) -> dict[str, Tensor]:
         return filling.place(self._probe.built, self._match.old, moves.tensors, self._weights)
 
-    def _with_widths(self) -> Moves:
-        """Add the moves of the axes that have changed, and follow neither signals nor classes."""
-        probe, old, moves = self._probe, self._match.old, self._moves
-        changed = changed_axes(old, probe.built)
-        if not (changed := {a: each for a, each in changed.items() if a not in moves.tensors}):
+    def _completed(self, doubts: Doubts) -> Moves:
+        """Add the moves that only a comparison can choose: those of wider layers, and those of the
+        inner axes that have the length of the reordered names.
+        """
+        probe, moves, inner = self._probe, self._moves, doubts.settle()
+        changed = changed_axes(self._match.old, probe.built)
+        changed = {axis: each for axis, each in changed.items() if axis not in moves.tensors}
+        if not (changed or inner):
             return moves
-        proposals = widths.proposals(probe.model, changed)
-        every = [replace(moves, tensors=moves.tensors | each) for each in proposals]
-        if verified := next(filter(self._agrees, every), None):
-            return verified
+        every = [
+            replace(moves, tensors=moves.tensors | each | reordered)
+            for reordered in ({}, *inner)
+            for each in widths.proposals(probe.model, changed)
+        ]
+        checks = {len(probe.places): probe.seen, len(self._in_eval): probe.seen_in_eval}
+        for count, seen in checks.items():
+            if found := next((each for each in every if self._agrees(each, range(count))), None):
+                widths.check_plain(probe.model, changed, seen=seen)
+                if count == len(probe.places) or not inner:
+                    return found
+        doubts.check_harmless(inner)
         widths.check_plain(probe.model, changed, is_probed=moves.is_probed)
         return every[0]
 
-    def _with_alike(self) -> Moves:
-        """If the outputs change with a new order, also reorder the axes of the same lengths."""
-        moves = self._moves
-        by_length = {move.old_length: move for move in moves.tensors.values()}
-        alike = {
-            (name, axis): by_length[length]
-            for name, each in self._match.old.items()
-            for axis, length in enumerate(each.shape)
-            if length in by_length
-        }
-        if alike.keys() <= moves.tensors.keys():
-            return moves
-        for each in (moves, replace(moves, tensors=alike | moves.tensors)):
-            if self._agrees(each):
-                return each
-        name, _ = min(alike.keys() - moves.tensors.keys())
-        problem = f"the outputs change with the new order, which tensor {name!r} may follow"
-        raise refusal(problem, OWN_CONVERSION)
-
-    def _agrees(self, moves: Moves) -> bool:
+    def _agrees(self, moves: Moves, numbers: Collection[int]) -> bool:
         probe, old = self._probe, self._match.unmoved or self._match.old
-        numbers = range(len(probe.outputs))
         found = comparing.difference(probe, old, self._placed(moves), moves, numbers)
         return found is not None and found <= comparing.TOLERANCE
+
+    def _old_outputs(self, converted: Tensors) -> Callable[[Tensors], Iterator[Tensor]]:
+        """Return a function that gives the outputs for some tensors, without the new entries that
+        a wider layer adds to them.
+        """
+        probe, moves, shapes = (
+            self._probe,
+            self._moves,
+            [each.shape for each in self._probe.outputs],
+        )
+        if any(move.kind == "units" for move in moves.tensors.values()):
+            old = comparing.old_tensors(probe, self._match.old, converted, moves)
+            if found := comparing.run_old(probe, old, moves):
+                shapes = [each.shape for each in found[0]]
+        return lambda tensors: (
+            each[tuple(map(slice, shape[: each.dim()]))]
+            for outputs in comparing.run_new(probe, tensors, moves)
+            for each, shape in zip(outputs, shapes, strict=False)
+        )
+
+    def _silence(self, tensors: dict[str, Tensor]) -> None:
+        """Let new side branches begin without effect, in the network and in each of its copies."""
+        probe, layers = self._probe, list[str]()
+        for number, (_, place) in enumerate(probe.places if self._fresh else ()):
+            if not place:
+                layers += filling.silence(probe, tensors, self._fresh, self._weights, number)
+        if listed := first_of(list(dict.fromkeys(layers)), NAMES_SHOWN):
+            self._moves.notes.append(f"the new {listed} begin at 0, without effect")
 
     def _centre_inputs(self, tensors: Tensors) -> None:
         """Also probe around each vector of the signals, one of which may hold their means.
@@ -156,29 +179,46 @@ class Growth:
         if found is None:
             return False, "not compared, because the task's code cannot run with the old shapes"
         if found <= comparing.TOLERANCE:
-            text = "verified: old inputs give the old outputs"
-            if any(move.kind == "signals" and move.removed for move in moves.tensors.values()):
-                text += ", apart from the effect of the removed signals"
-            first = (tensors, probe.draws[0])
-            if any(
-                map(
-                    comparing.gap,
-                    probe.run(*first),
-                    probe.run(*first, moves.class_counts),
-                    strict=False,
-                )
-            ):
-                text += ", before the softmax"
-            if any(note.startswith("assumed") for note in moves.notes):
-                text += ", if the assumptions above hold"
-            return True, text
-        if moves.tensors and not match.is_resized:
+            return self._verdict(tensors)
+        if len(probe.views) > 1 and not self._fresh and self._agrees(moves, self._in_eval):
+            return False, "the same in eval mode, but not in training mode"
+        if moves.named and not match.is_resized:
             return False, "not compared, because the task's code itself depends on the order"
         return False, (
             f"not the same: on random inputs they differ by up to {100 * found:,.2f} % of the "
             "largest, as they do where a model normalises or averages across the new entries, or "
             "where its code picks a signal by its position"
         )
+
+    def _verdict(self, tensors: Tensors) -> tuple[bool, str]:
+        """Say what the equal outputs of both models have verified."""
+        probe, moves = self._probe, self._moves
+        if listed := first_of(self._unseen(), NAMES_SHOWN):
+            return False, f"the same, but not verified, because no output shows {listed}"
+        text = "verified: old inputs give the old outputs"
+        if any(move.kind == "signals" and move.removed for move in moves.tensors.values()):
+            text += ", apart from the effect of the removed signals"
+        first = (tensors, probe.draws[0])
+        if any(
+            map(
+                comparing.gap,
+                probe.run(*first),
+                probe.run(*first, moves.class_counts),
+                strict=False,
+            )
+        ):
+            text += ", before the softmax"
+        if any(note.startswith("assumed") for note in moves.notes):
+            text += ", if the assumptions above hold"
+        return True, text
+
+    def _unseen(self) -> list[str]:
+        """Name the trained tensors that the change may concern, and that no output shows."""
+        moves, old = self._moves, self._match.old
+        is_reordered = any(not move.is_appended for move in moves.named.values())
+        concerned = old.keys() if is_reordered else {name for name, _ in moves.tensors}
+        unseen = (self._weights & concerned) - self._probe.seen
+        return [name for name in old if name in unseen and old[name].numel() > 1]
 
     def _other_frozen(self, tensors: Tensors) -> tuple[str, ...]:
         """Name tensors that the task builds itself, with other old entries than the old task."""

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from hetertrain._task.conversion.probe import ModelProbe, Tensors
 from hetertrain._task.conversion.report import HOOK, NAMES_SHOWN, refusal
 from hetertrain._task.interface import Task
+from hetertrain._task.names import Names
 from hetertrain._task.tensors import is_plain, state_of
 from hetertrain_core.base.text import first_of
 from hetertrain_core.learning.layout import ParameterLayout, Role, matches
@@ -36,7 +37,9 @@ class Match:
     """The names of its shared parameters."""
     old: dict[str, Tensor] = field(default_factory=dict)
     unmoved: dict[str, Tensor] = field(default_factory=dict)
-    """``old`` as it was before layers moved with their signals; empty if none did."""
+    """``old`` as it was before layers moved with their names; empty if none did."""
+    branches: tuple[str, ...] = ()
+    """What those layers have moved with: "signals", "classes" or both."""
     local: dict[str, Tensor] = field(default_factory=dict)
     """The old tensors that each node builds for itself, which ``old`` lacks."""
     new: tuple[str, ...] = ()
@@ -96,31 +99,45 @@ def match_tensors(task: Task, model: nn.Module, layout: ParameterLayout, old: Te
 
 
 def with_branches_moved(
-    probe: ModelProbe, old: Tensors, before: Sequence[str], now: Sequence[str]
-) -> dict[str, Tensor]:
-    """Renumber the old layers of each list that has one layer for each signal, by their names.
+    probe: ModelProbe, old: Tensors, before: Names, now: Names
+) -> tuple[Tensors, tuple[str, ...]]:
+    """Renumber the old layers of each list that has one layer for each signal or class.
 
-    ``before`` and ``now`` are the old and the new signals. A removed signal's layer is left out.
+    Returns:
+        The tensors without the layers of removed names, and the ``Match.branches``.
     """
+    kinds: tuple[str, ...] = ()
+    for kind in ("signals", "classes"):
+        names = getattr(before, kind), getattr(now, kind)
+        moved = _by_names(probe, old, *names, is_input=kind == "signals")
+        if any(moved.get(name) is not each for name, each in old.items()):
+            old, kinds = moved, (*kinds, kind)
+    return old, kinds
+
+
+def _by_names(
+    probe: ModelProbe, old: Tensors, before: Sequence[str], now: Sequence[str], *, is_input: bool
+) -> dict[str, Tensor]:
     found = dict(old)
-    for prefix in {each for name in probe.built for each in _containers(name)}:
+    sites = [each for each in probe.sites(is_input=is_input) if each.length == len(now)]
+    sites = [each for each in sites if is_input or probe.counterparts.get(each.number) == 0]
+    for prefix in {each for name in probe.built for each in _containers(name) if before != now}:
         numbers = [sorted(_layers(each, prefix)) for each in (old, probe.built)]
         if numbers != [list(range(len(each))) for each in (before, now)]:
             continue
         if not any(
             all(
-                _layers({n: probe.built[n] for n in probe.reading(site, i)}, prefix).keys() == {i}
+                _layers({n: probe.built[n] for n in probe.touching(site, i)}, prefix).keys() == {i}
                 for i in range(len(now))
             )
-            for site in probe.sites(is_input=True)
-            if site.length == len(now)
+            for site in sites
         ):
             continue
         own = {name: found.pop(name) for name in old if prefix in _containers(name)}
         for name, each in own.items():
             number, _, rest = name.removeprefix(prefix).partition(".")
-            if (signal := before[int(number)]) in now:
-                found[f"{prefix}{now.index(signal)}.{rest}"] = each
+            if (own_name := before[int(number)]) in now:
+                found[f"{prefix}{now.index(own_name)}.{rest}"] = each
     return found
 
 

@@ -9,31 +9,32 @@ numbers, so that n positions take 2·log2(n) passes.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
-from itertools import islice
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice, takewhile
 from math import nan
+from operator import eq
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
+from torch.nn.modules.batchnorm import _NormBase
 from torch.utils import _pytree
 
 from hetertrain._export.inputs import Example
 from hetertrain._export.processor import on_processor
+from hetertrain._task.attributes import AttributeCopy
 from hetertrain._task.conversion.report import refusal
+from hetertrain._task.conversion.watching import Axis, Ids, Lookups, Watch
+from hetertrain._task.device import forked_rng
 from hetertrain._task.tensors import COMPILED, is_plain
 
 Tensors = Mapping[str, Tensor]
-Axis = tuple[str, int]
-"""A tensor's name, and one of its dimensions."""
 Owners = dict[Axis, Tensor]
 """For each entry of an axis, the one position of a ``ModelAxis`` that it belongs to, or else -1."""
 STATISTICS = ("running_mean", "running_var")
 """PyTorch computes no gradient for these."""
-GATES = frozenset({"relu", "relu6", "hardtanh", "hardswish", "hardsigmoid", "clamp", "threshold"})
-"""Functions that stop even a gradient of NaN where they are flat."""
 SCALES = (1.0, 0.1, 30.0)
 """Of the noise that is added to the example input, which often has only zeros."""
 
@@ -48,13 +49,28 @@ class ModelAxis:
     length: int
 
 
+@dataclass(frozen=True, slots=True)
+class View:
+    """One way to run a model."""
+
+    is_training: bool = False
+    """PyTorch's own layers stay in eval mode, in which they use the same tensors without chance."""
+    stand_ins: Mapping[str, str] = field(default_factory=dict)
+    """The tensors of a copy of the network, by the names of those whose places they take."""
+
+
 class ModelProbe:
-    """A model in eval mode, with random inputs. No method changes the model's tensors."""
+    """A model with random inputs. No method changes the model's tensors or attributes.
+
+    The model runs in eval mode, in training mode if that differs, and with each copy of its
+    network in the original's place. The outputs of these views are numbered one after the other.
+    """
 
     def __init__(self, model: nn.Module, inputs: Any) -> None:
         """Raise a ``TaskError`` if ``inputs`` is no example input, or gives no finite output."""
         self.model, self._example = model, Example.of(model, inputs)
         own = dict(model.named_parameters()) | dict(model.named_buffers())
+        self.layers = {n.replace(COMPILED, ""): each for n, each in model.named_modules()}
         for prefix, module in model.named_modules():
             held = {n: t for n, t in vars(module).items() if torch.is_tensor(t) and t.is_leaf}
             own |= {f"{prefix}.{name}".lstrip("."): each for name, each in held.items()}
@@ -63,10 +79,57 @@ class ModelProbe:
         """The model's tensors, including those outside its ``state_dict``."""
         self.used: dict[str, None] = {}
         """The names of those that ``forward`` uses, in the order of their first use."""
-        self.draws = [each for each in self._draws() if _is_finite(self.run(self.built, each))]
+        self.views, self._owners = [View()], dict[ModelAxis, Owners]()
+        self.draws = list(filter(self._takes, self._draws()))
         if not self.draws:
+            self.run(self.built, self._example.copies())  # The task's own exception says more.
             raise refusal("the model gives no finite output for values near those of inputs()")
         self.outputs = self.run(self.built, self.draws[0])
+        self.places = [(0, number) for number in range(len(self.outputs))]
+        """For each output, its view's position, and its own among that view's outputs."""
+        self.counterparts = {number: number for number in range(len(self.outputs))}
+        """For the outputs of each view that returns what eval mode does, those of eval mode."""
+        self.seen_in_eval = self._connected(self.views[0])
+        self.seen = set(self.seen_in_eval)
+        """The names of the tensors from which any view computes an output."""
+        copies = _copies(self.built, self.built.keys() - self.seen)
+        for view in (*(View(stand_ins=each) for each in copies), View(is_training=True)):
+            with suppress(Exception):  # In training mode, a model may need labels.
+                self._add_view(view)
+        self.lookups = self._lookups()
+        """The axes that ids in the inputs choose from, as ``Lookups.found`` has them."""
+
+    def _add_view(self, view: View) -> None:
+        """Add a view, if it gives new outputs, and always the same finite ones."""
+        plain, found = (self.run(self.built, self.draws[0], view=v) for v in (self.views[0], view))
+        is_alike = [each.shape for each in found] == [each.shape for each in plain]
+        seen = self._connected(view)
+        if is_alike and seen <= self.seen and all(map(torch.equal, found, plain, strict=True)):
+            return
+        again, *others = (self.run(self.built, each, view=view) for each in self.draws)
+        if all(map(_is_finite, (found, *others))) and all(
+            map(torch.equal, found, again, strict=True)
+        ):
+            self.counterparts |= {len(self.outputs) + i: i for i in range(len(found) * is_alike)}
+            self.places += [(len(self.views), number) for number in range(len(found))]
+            self.views.append(view)
+            self.outputs += found
+            self.seen |= seen
+
+    def _connected(self, view: View) -> set[str]:
+        leaves = self._leaves(self.built)
+        outputs = self.run(leaves, self.draws[0], view=view, is_open=True)
+        found = set(_gradients(_total(outputs), leaves))
+        layers = {name.rpartition(".")[0] for name in found}
+        # A tensor without a gradient counts with its layer, as BatchNorm's statistics do.
+        others = (name for name, each in leaves.items() if not each.requires_grad)
+        return found | {n for n in others if n in self.used and n.rpartition(".")[0] in layers}
+
+    def _takes(self, draw: Sequence[Tensor]) -> bool:
+        try:
+            return _is_finite(self.run(self.built, draw))
+        except Exception:  # The model defines its domain, as with an id among its signals.
+            return False
 
     def _draws(self) -> Iterator[list[Tensor]]:
         generator = torch.Generator().manual_seed(0)
@@ -84,7 +147,7 @@ class ModelProbe:
         for draw in islice(self._draws(), 0, None, 2):
             shape = [-1 if axis == site.axis else 1 for axis in range(draw[site.number].dim())]
             draw[site.number] += centre.reshape(shape)
-            if _is_finite(self.run(self.built, draw)):
+            if self._takes(draw):
                 self.draws.append(draw)
 
     def run(
@@ -93,26 +156,60 @@ class ModelProbe:
         inputs: Sequence[Tensor],
         logits: Collection[int] = (),
         *,
+        view: View | None = None,
+        ids: Ids | None = None,
         is_open: bool = False,
     ) -> list[Tensor]:
-        """Return the model's float outputs with ``tensors``, which may have other shapes.
+        """Return the float outputs of one view, or of all, with ``tensors`` of any shapes.
 
         A softmax over an axis whose length is in ``logits`` is left out, because it mixes classes.
-        ``is_open``: NaN passes through everything, in both directions.
+        ``ids`` replace those of some lookups, which then have no gradient. With ``is_open``, NaN
+        passes through everything else, in both directions.
         """
-        # A model may write to its buffers and inputs.
-        given = {n: each if each.requires_grad else each.clone() for n, each in tensors.items()}
-        call = self._example.arguments([each.clone() for each in inputs])
-        watch = _Watch(
-            {id(each): name for name, each in given.items()}, self.used, logits, is_open=is_open
-        )
-        with torch.random.fork_rng([]):
-            torch.default_generator.manual_seed(0)
-            with watch:
-                named = {self._names[name]: each for name, each in given.items()}
-                result = torch.func.functional_call(self.model, named, *call)
+        found: list[Tensor] = []
+        for each in self.views if view is None else [view]:
+            given, names = self._given(tensors, each)
+            watch = Watch(names, logits, ids or {}, is_open=is_open)
+            found += self._call(given, [tensor.clone() for tensor in inputs], each, watch)
+            self.used |= watch.used
+        return found
+
+    def _lookups(self) -> dict[Axis, set[int]]:
+        found: dict[Axis, set[int]] = {}
+        for view in self.views:
+            given, names = self._given(self.built, view)
+            inputs = [each.clone() for each in self.draws[0]]
+            self._call(given, inputs, view, lookups := Lookups(names, inputs))
+            found |= lookups.found
+        return found
+
+    def _given(self, tensors: Tensors, view: View) -> tuple[Tensors, dict[int, str]]:
+        """Return the tensors for a call, which may write to them, and their names by ``id``."""
+        own = {n: each if each.requires_grad else each.clone() for n, each in tensors.items()}
+        given = {self._names[name]: own[view.stand_ins.get(name, name)] for name in own}
+        return given, {id(each): name for name, each in own.items()}
+
+    def _call(
+        self, given: Tensors, inputs: Sequence[Tensor], view: View, watch: Watch | Lookups
+    ) -> list[Tensor]:
+        attributes = AttributeCopy(self.layers.values())
+        for each in self.layers.values() if view.is_training else ():
+            is_own = type(each).__module__.startswith("torch.") or isinstance(each, _NormBase)
+            each.training = not is_own
+        try:
+            with forked_rng(None, 0), watch:
+                call = self._example.arguments(inputs)
+                result = torch.func.functional_call(self.model, dict(given), *call)
+        finally:
+            attributes.restore()
+            for each in self.layers.values():
+                each.training = False
         leaves = _pytree.tree_leaves(result)
         return [each for each in leaves if torch.is_tensor(each) and each.is_floating_point()]
+
+    def layer_of(self, name: str) -> nn.Module | None:
+        """Return the module that holds a tensor."""
+        return self.layers.get(name.rpartition(".")[0])
 
     def sites(self, *, is_input: bool) -> list[ModelAxis]:
         """List the axes of the float inputs, or of the outputs, other than the first of each."""
@@ -125,37 +222,41 @@ class ModelProbe:
 
     def owners(self, site: ModelAxis) -> Owners:
         """Return the tensors' axes that have entries of their own for each position of a site."""
-        if site.is_input:
-            found = _decode(site.length, lambda marked: self._readers(site, marked))
-            readers = dict(found)
-            found |= _decode(site.length, lambda marked: self._before(readers, marked))
-        else:
-            found = _decode(site.length, lambda marked: self._writers(site, marked))
+        if site in self._owners:
+            return self._owners[site]
+        found = {} if site.is_input else _decode(site.length, partial(self._writers, site))
+        for view in self.views if site.is_input else ():
+            readers = _decode(site.length, partial(self._readers, site, view))
+            found = readers | _decode(site.length, partial(self._before, readers, view)) | found
         for (name, axis), owners in list(found.items()):
             for statistic in (name.removesuffix("weight") + each for each in STATISTICS):
                 if statistic in self.built:
                     found[statistic, axis] = owners
-        return found
+        return self._owners.setdefault(site, found)
 
-    def reading(self, site: ModelAxis, position: int) -> set[str]:
-        """Name the tensors that multiply something computed from one position of an input."""
-        found = self._readers(site, torch.tensor([position]))
-        return {name for name, each in found.items() if each.isnan().any()}
+    def touching(self, site: ModelAxis, position: int) -> set[str]:
+        """Name the tensors that read one position of an input, or that write one of an output."""
+        marked = torch.tensor([position])
+        if site.is_input:
+            found = [self._readers(site, view, marked) for view in self.views]
+        else:
+            found = [self._writers(site, marked)]
+        return {name for each in found for name in each if each[name].isnan().any()}
 
-    def _readers(self, site: ModelAxis, marked: Tensor) -> Tensors:
+    def _readers(self, site: ModelAxis, view: View, marked: Tensor) -> Tensors:
         """Return gradients that are NaN where a tensor multiplies one of the marked inputs."""
         leaves, inputs = self._leaves(self.built), list(self.draws[0])
         source = inputs[site.number].index_fill(site.axis, marked, nan).requires_grad_()
         inputs[site.number] = source
-        total = _total(self.run(leaves, inputs, is_open=True))
+        total = _total(self.run(leaves, inputs, view=view, is_open=True))
         for node in _nodes_between(source, total):
             node.register_prehook(lambda given: tuple(map(_ones_like, given)))
         return _gradients(total, leaves)
 
-    def _before(self, readers: Owners, marked: Tensor) -> Tensors:
+    def _before(self, readers: Owners, view: View, marked: Tensor) -> Tensors:
         """Return gradients that are NaN where a tensor feeds the readers of the marked inputs."""
         leaves = self._leaves(self.built)
-        total = _total(self.run(leaves, self.draws[0], is_open=True))
+        total = _total(self.run(leaves, self.draws[0], view=view, is_open=True))
         for (name, axis), owners in readers.items():
             # Only the backward pass sees this change.
             leaves[name].data.index_fill_(axis, torch.isin(owners, marked).nonzero()[:, 0], nan)
@@ -163,9 +264,13 @@ class ModelProbe:
 
     def _writers(self, site: ModelAxis, marked: Tensor) -> Tensors:
         """Return gradients that are NaN where a tensor affects one of the marked outputs."""
-        leaves = self._leaves(self.built)
-        output = self.run(leaves, self.draws[0], {site.length}, is_open=True)[site.number]
-        return _gradients(nan * output.index_select(site.axis, marked).sum(), leaves)
+        leaves, (view, number) = self._leaves(self.built), self.places[site.number]
+        # A head may be tied to an embedding, whose gradient would mark the rows of the ids too.
+        ids: Ids = {name: torch.tensor([0]) for name, _ in self.lookups}
+        found = self.run(
+            leaves, self.draws[0], {site.length}, view=self.views[view], ids=ids, is_open=True
+        )
+        return _gradients(nan * found[number].index_select(site.axis, marked).sum(), leaves)
 
     def reach(self, tensors: Tensors, number: int | None = None) -> set[str]:
         """Name the tensors that have a gradient other than 0 from one output, or from any."""
@@ -201,39 +306,32 @@ def probing(model: nn.Module, inputs: Any) -> Iterator[ModelProbe]:
         yield ModelProbe(model.eval(), inputs)
 
 
-class _Watch(TorchFunctionMode):
-    """Records which tensors are used, and leaves out the functions that would spoil a probe."""
+def _copies(built: Tensors, unused: Collection[str]) -> list[dict[str, str]]:
+    """Find copies of a network among its ``unused`` tensors, such as an average or a teacher.
 
-    def __init__(
-        self,
-        names: Mapping[int, str],
-        used: dict[str, None],
-        logits: Collection[int],
-        *,
-        is_open: bool,
-    ) -> None:
-        super().__init__()
-        self._names, self._used, self._logits = names, used, logits
-        self._is_open = is_open
+    A task builds a copy with the original's random values. Each result maps the names of the
+    original's tensors to those of one copy.
+    """
+    floats = [name for name, each in built.items() if each.is_floating_point() and each.numel()]
+    found: list[dict[str, str]] = []
 
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name, kwargs = getattr(func, "__name__", ""), kwargs or {}
-        if name != "__get__":
-            ids = map(id, _pytree.tree_leaves((args, kwargs)))
-            self._used |= {self._names[each]: None for each in ids if each in self._names}
-        if self._is_open and args and name.rstrip("_") in GATES and args[0].is_floating_point():
-            return func(args[0].detach().clone(), *args[1:], **kwargs) + (
-                args[0] - args[0].detach()
-            )
-        if self._is_open and args and name == "nan_to_num":
-            return torch.where(args[0].isnan(), args[0], func(*args, **kwargs))
-        if self._is_open and name == "_weight_norm":  # The norm would spread NaN along each row.
-            return args[0] * args[1]
-        if name in ("softmax", "log_softmax") and args:
-            dim = args[1] if len(args) > 1 else kwargs.get("dim")
-            if args[0].shape[-1 if dim is None else dim] in self._logits:
-                return args[0]
-        return func(*args, **kwargs)
+    def add(name: str, copy: str) -> None:
+        if not any(copy in each.values() for each in found):
+            found.extend([{}] * all(name in each for each in found))
+            next(each for each in found if name not in each)[name] = copy
+
+    for copy in (n for n in floats if n in unused and built[n].min() < built[n].max()):
+        same = (n for n in floats if n not in unused and torch.equal(built[n], built[copy]))
+        if original := next(same, ""):
+            # Constants, such as BatchNorm's statistics, are known by their place in the copy.
+            parts = zip(reversed(original.split(".")), reversed(copy.split(".")), strict=False)
+            cut = len(".".join(part for part, _ in takewhile(lambda pair: eq(*pair), parts)))
+            own, other = original[: len(original) - cut], copy[: len(copy) - cut]
+            for name in (n for n in built if n.startswith(own) and n not in unused):
+                each = other + name.removeprefix(own)
+                if each in unused and torch.equal(built[name], built[each]):
+                    add(name, each)
+    return found
 
 
 def _decode(length: int, gradients: Callable[[Tensor], Tensors]) -> Owners:

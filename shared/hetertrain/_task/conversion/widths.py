@@ -13,8 +13,8 @@ from itertools import islice, product
 from torch import nn
 
 from hetertrain._task.conversion.axes import AxisMove
-from hetertrain._task.conversion.probe import Axis
 from hetertrain._task.conversion.report import HOOK, refusal
+from hetertrain._task.conversion.watching import Axis
 from hetertrain._task.tensors import COMPILED
 
 PROPOSALS_MAX = 128
@@ -40,17 +40,24 @@ def proposals(model: nn.Module, changed: Mapping[Axis, Lengths]) -> Iterator[dic
         yield {axis: chosen[groups.index(key)] for axis, key in keys.items()}
 
 
-def check_plain(model: nn.Module, changed: Mapping[Axis, Lengths], *, is_probed: bool) -> None:
-    """Refuse the first proposal without a comparison, unless each axis has one layer's units.
+def check_plain(
+    model: nn.Module,
+    changed: Mapping[Axis, Lengths],
+    *,
+    seen: Collection[str] = (),
+    is_probed: bool = True,
+) -> None:
+    """Refuse the axes that no comparison has placed, unless each has one layer's units.
 
-    Unless ``is_probed``, any of them could have signals or classes instead.
+    ``seen`` names the tensors that one has placed. Unless ``is_probed``, any of the others could
+    have signals or classes instead.
     """
     layers = {lengths for (_, axis), lengths in changed.items() if axis == 0}
     layers |= {
         (old // (n := _gates(model, a)), new // n) for a, (old, new) in changed.items() if not a[1]
     }
     for (name, axis), (old, new) in sorted(changed.items()):
-        if (old, new) not in layers or not is_probed:
+        if name not in seen and ((old, new) not in layers or not is_probed):
             raise refusal(
                 f"axis {axis} of tensor {name!r} has grown from {old} to {new}, and the old "
                 "entries' places are unknown",
