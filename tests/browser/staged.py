@@ -25,11 +25,12 @@ from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path
 from hetertrain_cloud.store.history import HEADLINE_NOTE
 from hetertrain_cloud.store.records.headline_record import NotedHeadline
 from hetertrain_core.base.reasons import Code, Coded
+from hetertrain_core.evaluation.evaluation import Result
 from hetertrain_core.protocol.messages import ReleaseState
 from hetertrain_core.releases.canary.production_error import NO_WINDOW, Window
 from hetertrain_core.releases.canary.shadow import Paired
 from hetertrain_core.releases.standing import ReasonCode
-from tests.support.builders import make_status, note_row, note_text, note_version
+from tests.support.builders import make_status, note_results, note_row, note_text, note_version
 from tests.support.cloud.centre import API, Centre
 from tests.support.cloud.control import PASSWORD_HASH, TASK, Bench, control_plane, enrol, say
 from tests.support.cloud.rollouts import ORIGIN, Cloud
@@ -62,6 +63,8 @@ def history(folder: Path, error: float) -> None:
         note_version(folder, version, parameters=rate, rolled_back_to=back, **place)
         mae = error + 1 / (version + 1) + 0.1 * (version - 7) * (7 < version < 12)
         note_row(folder, "metrics", version=version, at=1.0, metrics={"mae": mae}, **place)
+    result = Result(node="cloud", metrics={"mae": mae}, examples=900, is_held_out=True)
+    note_results(folder, 19, "", result, source="cloud")
     note_text(folder, HEADLINE_NOTE, NotedHeadline("mae", "min").to_note())
     (folder / BEST).mkdir()
     checkpoint_path(folder / BEST, 19).touch()

@@ -19,9 +19,9 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import groupby
-from math import isfinite, sqrt
-from statistics import median_low
+from math import isfinite, nan, sqrt
 
+from hetertrain_core.evaluation.difference import Pair, difference_of
 from hetertrain_core.evaluation.evaluation import DOMINANCE_NODES_MIN, Figure, Headline
 from hetertrain_core.evaluation.names import direction_of
 
@@ -42,8 +42,7 @@ a job that swings would hide behind its own swings."""
 SCORE_SIZE_MIN = 0.5
 """A score near zero is as noisy as any other, so its shares are of at least this."""
 SPAN_NODES_MIN = 10
-"""Without results in common, the best and the worst node must both be clearly worse. With fewer
-nodes than this, one that left and one that came would do that: all must be worse than any was."""
+"""In a fleet with fewer nodes, a single one can move the median far."""
 _SIGNED = re.compile(
     r"r_?2|r²|r_?squared|explained|corr|pearson|spearman|kappa|mcc|likelihood|loglik|log_?prob|elbo",
     re.IGNORECASE,
@@ -62,12 +61,10 @@ class Point:
     """A node has reported NaN or infinity."""
     nodes: int = 1
     """How many have a value."""
-    span: tuple[float, float] | None = None
-    """The least and the greatest of their values; None: all have the mean."""
     panel: object = None
     """Equal for evaluations that the same nodes have answered."""
-    by_node: Mapping[str, tuple[float | None, int]] = field(default_factory=dict)
-    """Value and examples of all nodes or a sample; empty: they are no longer kept."""
+    by_node: Mapping[str, float | None] = field(default_factory=dict)
+    """The values of all nodes or of a sample, as long as they are kept."""
     is_pooled: bool = False
     """The value is that of all examples together, and no mean of the nodes' values."""
     rival: float | None = None
@@ -132,23 +129,23 @@ def has_drifted(headline: Headline, first: FleetScore | None, now: FleetScore | 
     if first is None or now is None:
         return False
     scale = _Scale.of(headline, [first.value], first.value)
-    is_worse = replace(scale, is_young=scale.is_error).is_beyond_noise
+
+    def is_worse(old: float, new: float, *, is_young: bool = scale.is_error) -> bool:
+        return replace(scale, is_young=is_young).are_beyond_noise([Pair(new, old)])
+
+    ranks = [sorted(s.values or (s.least, s.most), key=headline.score) for s in (first, now)]
     if now.interval is not None:
-        whole = (first.least, first.most) if first.nodes < SPAN_NODES_MIN else (first.value,)
+        whole = ranks[0] if first.nodes < SPAN_NODES_MIN else (first.value,)
         before = min(map(headline.score, first.interval or whole))
-        return is_worse(first.value, now.value) and max(map(headline.score, now.interval)) < before
-    bests, worsts = zip(
-        *(sorted((s.least, s.most), key=headline.score, reverse=True) for s in (first, now)),
-        strict=True,
-    )
-    is_same_fleet = now.is_median and first.nodes == now.nodes
-    has_moved = is_worse(*bests) or (is_same_fleet and is_worse(*worsts))
-    if first.values and now.values:
-        old, new = (sorted(s.values, key=headline.score, reverse=True) for s in (first, now))
-        has_moved &= any(
-            map(replace(scale, is_young=False).is_beyond_noise, old[1:], new[:-1], strict=False)
-        )
-    return is_worse(first.value, now.value) and has_moved
+        has_moved = max(map(headline.score, now.interval)) < before
+    else:
+        (worst, *_, best), (worst_now, *_, best_now) = ([each[0], *each] for each in ranks)
+        is_same_fleet = now.is_median and first.nodes == now.nodes
+        has_moved = is_worse(best, best_now) or (is_same_fleet and is_worse(worst, worst_now))
+        shifted = zip(ranks[0][-2::-1], ranks[1][:0:-1], strict=False)
+        if first.values and now.values:
+            has_moved &= any(is_worse(*each, is_young=False) for each in shifted)
+    return has_moved and is_worse(first.value, now.value)
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,10 +268,11 @@ class _Scale:
         top = self.headline.score(best)
         return top - self.headline.score(value) > max(self._progress(top), self._noise(top))
 
-    def is_beyond_noise(self, best: float, value: float) -> bool:
-        """Tell so of one node's values, for which the fleet's progress is no measure."""
-        top = self.headline.score(best)
-        return top - self.headline.score(value) > self._noise(top)
+    def are_beyond_noise(self, pairs: Iterable[Pair]) -> bool:
+        """Tell so of nodes' own values, for which the fleet's progress is no measure."""
+        score = self.headline.score
+        margins = ((self._noise(score(each.old)), score(each.old - each.new)) for each in pairs)
+        return difference_of([Pair(noise + loss, noise) for noise, loss in margins]).is_worse(2.0)
 
     def _progress(self, top: float) -> float:
         """Return how much of its progress a job may lose, given its best score."""
@@ -301,52 +299,29 @@ class _Scale:
 def _compare(
     scale: _Scale, best: Point, best_value: float, point: Point
 ) -> tuple[float, float | None, int | None] | None:
-    """Return the best value, a bad point's, and on how many common nodes; None: it is not bad.
+    """Return the best value, a bad point's, and on how many common nodes; None if it is not bad.
 
-    Nodes differ more than versions do, so only like is compared with like. Where most nodes have
-    lost their value, the mean of the others proves nothing.
+    Nodes differ more than versions do, so only results of the same nodes are compared. Where most
+    nodes have lost their value, the mean of the others proves nothing.
     """
-    if point.value is None or not isfinite(point.value):
+    is_same_panel = point.panel == best.panel and not point.is_sample
+    if not isfinite(value := nan if point.value is None else point.value):
         return best_value, None, None
-    # The nodes' own values of a pooled metric miss the false alarms of those without events.
-    is_pooled = point.is_pooled and point.nodes > 1 and 2 * point.nodes >= best.nodes
-    if (point.is_sample or is_pooled) and point.rival is not None:
-        is_behind = scale.is_worse(point.rival, point.value)
-        return (point.rival, point.value, point.nodes) if is_behind else None
-    by_means = (best_value, point.value, None) if scale.is_worse(best_value, point.value) else None
-    is_same_panel = point.panel == best.panel
-    if is_same_panel and 2 * point.nodes < best.nodes:
-        return best_value, None, None
-    # Panels that look the same may not be, so whole results are preferred; a sample is not.
-    has_all = len(best.by_node) >= best.nodes and len(point.by_node) >= point.nodes
-    if is_same_panel and point.nodes == best.nodes and not has_all:
-        return by_means
-    common = [
-        (before, point.by_node[node][0], max(examples, 1))
-        for node, (before, examples) in best.by_node.items()
+    pairs = [
+        Pair(nan if (now := point.by_node[node]) is None else now, before)
+        for node, before in best.by_node.items()
         if before is not None and node in point.by_node
     ]
-    if not common:
-        old, new = best.span or (best_value,) * 2, point.span or (point.value,) * 2
-        if min(best.nodes, point.nodes) >= SPAN_NODES_MIN:
-            has_moved = all(map(scale.is_beyond_noise, old, new, strict=False))
-        else:
-            score = scale.headline.score
-            has_moved = max(map(score, new)) < min(map(score, old))
-        return by_means if has_moved else None
-    pairs = [(before, now, weight) for before, now, weight in common if now is not None]
-    if 2 * len(pairs) < len(common):
+    found = difference_of(pairs)
+    if found.failing > found.vehicles or (is_same_panel and 2 * point.nodes < best.nodes):
         return best_value, None, None
-    if point.is_pooled and len(pairs) == best.nodes == point.nodes:
-        return by_means
-    num = None if len(pairs) == best.nodes == point.nodes else len(pairs)
-    if len(pairs) >= DOMINANCE_NODES_MIN:
-        was, is_now = median_low(each[0] for each in pairs), median_low(each[1] for each in pairs)
+    # The nodes' own values of a pooled metric miss the false alarms of those without events.
+    if found.old is not None and found.new is not None and not (point.is_pooled or point.is_sample):
         # Among few unlike nodes, a single one can move the median far.
-        num_worse = sum(scale.is_beyond_noise(before, now) for before, now, _ in pairs)
-        is_bad = scale.is_worse(was, is_now) and num_worse >= max(2, len(pairs) / 4)
-        return (was, is_now, num) if is_bad else None
-    total = sum(weight for _, _, weight in pairs)
-    old_mean = sum(before * (weight / total) for before, _, weight in pairs)
-    new_mean = sum(now * (weight / total) for _, now, weight in pairs)
-    return (old_mean, new_mean, num) if scale.is_worse(old_mean, new_mean) else None
+        is_bad = scale.is_worse(found.old, found.new) and scale.are_beyond_noise(pairs)
+        num = None if found.vehicles == best.nodes == point.nodes else found.vehicles
+        return (found.old, found.new, num) if is_bad else None
+    if is_same_panel:
+        return (best_value, value, None) if scale.is_worse(best_value, value) else None
+    is_bad = point.rival is not None and scale.is_worse(point.rival, value)
+    return (point.rival or 0.0, value, point.nodes) if is_bad else None

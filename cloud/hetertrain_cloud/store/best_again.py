@@ -8,7 +8,8 @@ from collections.abc import Iterable
 
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.records.code_record import code_at, is_untrained
-from hetertrain_core.evaluation.evaluation import Headline, Result, is_better
+from hetertrain_core.evaluation.comparison import is_better
+from hetertrain_core.evaluation.evaluation import Headline, Result
 
 
 def choose_again(history: JobHistory, headline: Headline | None, kept: Iterable[int]) -> int | None:

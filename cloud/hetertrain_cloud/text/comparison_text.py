@@ -18,14 +18,13 @@ def percent(share: float) -> str:
     return f"{100 * share:.3g}%"
 
 
-def verdict_text(metric: str, gain: Gain, other: str, basis: str = "") -> str:
+def verdict_text(metric: str, gain: Gain, other: str) -> str:
     """Return what follows a model's name, such as "is 4% better than version 7 in mae, …".
 
     Args:
         metric: the name of the headline metric.
         gain: the model's gain over the other one.
         other: the other model's name.
-        basis: what the gain rests on, if the two were not evaluated together.
     """
     word = "better" if gain.share > 0 else "worse"
     verdict = f"{percent(abs(gain.share))} {word} than" if gain.share else "as good as"
@@ -33,7 +32,7 @@ def verdict_text(metric: str, gain: Gain, other: str, basis: str = "") -> str:
         verdict = f"at least {verdict}"
     if gain.perfect and gain.share:
         metric = f"the distance of {metric} from {gain.perfect:g}"
-    return f"is {verdict} {other} in {metric}, {basis or _basis(gain)}{_worse_count(gain)}"
+    return f"is {verdict} {other} in {metric}, {_basis(gain)}{_worse_count(gain)}"
 
 
 def _basis(gain: Gain) -> str:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from hetertrain._task import Node
-from hetertrain_core.evaluation.evaluation import Headline, Result, is_better
+from hetertrain_core.evaluation.comparison import is_better
+from hetertrain_core.evaluation.evaluation import Headline, Result
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
 
 HIGHER_FACTORS, LOWER_FACTORS = (3.0, 10.0), (0.3, 0.1)

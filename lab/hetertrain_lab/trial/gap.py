@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from math import isfinite
 from statistics import median
 
+from hetertrain_core.evaluation.difference import NOISE_ERRORS, Pair, difference_of
 from hetertrain_core.evaluation.evaluation import Headline, perfect_value
 from hetertrain_lab.reports.report import format_number
 
@@ -59,9 +60,10 @@ class Scale:
         of the distance that ``other`` has from a perfect value, or from the untrained model's.
         """
         gain = abs(other - self.curve[0][1])
-        noise = min(self.noise, NOISE_SHARE_MAX * gain)
-        least = max(share * min(self.distance(other), gain), GAIN_SHARE_MIN * gain, noise)
-        return isfinite(other) and self.lead(other, value) > least
+        noise = min(self.noise, NOISE_SHARE_MAX * gain) / NOISE_ERRORS
+        error = max(min(self.distance(other), gain), GAIN_SHARE_MIN / share * gain)
+        found = difference_of([Pair(error + self.lead(other, value), error, noise)])
+        return isfinite(other) and found.is_worse(1 + share)
 
     @property
     def late_values(self) -> tuple[float, float] | None:

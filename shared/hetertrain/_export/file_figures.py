@@ -15,7 +15,8 @@ from pydantic import BaseModel, ConfigDict, Field
 from hetertrain._export import GRAPHS, HALVED, QUANTISED, TENSORS
 from hetertrain_core.base.acceptance import Finding
 from hetertrain_core.base.text import first_of, many
-from hetertrain_core.evaluation.deficit import TOLERANCE, ErrorScale, errors_needed
+from hetertrain_core.evaluation.comparison import ErrorScale
+from hetertrain_core.evaluation.difference import TOLERANCE, Pair, contrast_of, difference_of
 from hetertrain_core.evaluation.evaluation import Headline
 from hetertrain_core.protocol.messages import NAME_PATTERN, MetricName, Metrics
 from hetertrain_core.releases.release import FILES_MAX, Basis, Manifest
@@ -25,14 +26,11 @@ WORSE, UNMEASURED = "file_worse", "file_unmeasured"
 CHANGED_SHARE = 0.25
 """A sound file's noise has this share of the variance of its model's error. Unlike two versions,
 the two make nearly the same mistakes."""
-SCORE_MIN, NOISY_ERROR_MIN = 0.1, 0.05
+SCORE_MIN, NOISY_ERROR_MIN = 0.1, 0.13
 """As shares of a perfect score: the least score on which a tolerance rests, and the least error on
 which the noise of a graded score does."""
-OPEN_SHARE, OPEN_CHANCE = 0.03, 0.5
-"""A maximised metric without a known perfect value may fall by the first share, or by the second
-over the root of the number of examples."""
-GRADED_SHARE, GRADED_POINTS = 0.03, 0.01
-"""A score that is no share of the examples may never fall by more than the larger of these."""
+OPEN_SHARE = 0.03
+"""A maximised metric without a known perfect value may fall by this share, or by chance."""
 EXAMPLES_ASSUMED = 100
 """For a task that does not report their number."""
 EXAMPLES_MIN = 20
@@ -145,31 +143,20 @@ def worsening(
     before, after = model.get(headline.name, inf), file.get(headline.name, inf)
     if not (isfinite(before) and isfinite(after)):
         return inf
-    margin = max(_margin(headline, before, examples or EXAMPLES_ASSUMED), 1e-12)
-    unit = ErrorScale.of(headline, [(before, examples)]).perfect or 1.0  # It is 100 for per cent.
-    count = before / unit * examples
-    if examples and 0 <= before <= unit and isclose(count, round(count), abs_tol=1e-3):
-        margin = max(margin, 1.5 * unit / examples)  # A single example proves nothing.
-    elif headline.direction == "max" and 0 <= before <= unit:
-        # A score such as an mAP counts no examples, so their number overstates its noise.
-        margin = min(margin, max(GRADED_SHARE * before, GRADED_POINTS * unit))
-    return (headline.score(before) - headline.score(after)) / margin
-
-
-def _margin(headline: Headline, value: float, examples: int) -> float:
-    """Return what a file may lose of its model's ``value``: a version's tolerance, and chance."""
-    scale = ErrorScale.of(headline, [(value, examples)])
-    if headline.direction == "max" and not scale.perfect:
-        return abs(value) * max(OPEN_SHARE, OPEN_CHANCE / sqrt(examples))
-    error = size = scale.error(value)
-    if scale.perfect:  # A tenth of a low score's error would be much of the score.
-        size = min(error, max(abs(value), SCORE_MIN * scale.perfect))
-    if scale.is_counted:
-        unit = scale.perfect or 1.0
-        noise = unit * sqrt(CHANGED_SHARE * examples * error / unit + 1) / examples
+    scale = ErrorScale.of(headline, [(before, examples)])
+    unit, error, num = scale.perfect or 1.0, abs(scale.error(before)), examples or EXAMPLES_ASSUMED
+    # A score such as an mAP counts no examples, so their number would overstate its noise.
+    if scale.is_counted and isclose(count := error / unit * num, round(count), abs_tol=1e-3):
+        noise = unit * sqrt(CHANGED_SHARE * count + 1) / num
     else:
-        noise = max(error, NOISY_ERROR_MIN * scale.perfect) * sqrt(CHANGED_SHARE / examples)
-    return (TOLERANCE - 1) * size + errors_needed(1) * noise
+        noise = max(error, NOISY_ERROR_MIN * scale.perfect) * sqrt(CHANGED_SHARE / num)
+    share = TOLERANCE - 1
+    if headline.direction == "max" and not scale.perfect:
+        share, noise = max(OPEN_SHARE, sqrt(CHANGED_SHARE / num)), 0.0
+    elif scale.perfect and error:  # A tenth of a low score's error would be much of the score.
+        share *= min(1.0, max(abs(before), SCORE_MIN * unit) / error)
+    found = difference_of([Pair(scale.error(after), scale.error(before), noise)])
+    return found.contrast / (contrast_of(1 + share, 1.0) + found.radius)
 
 
 def refusals_of(

@@ -1,5 +1,5 @@
-"""The one evaluation of cloud, vehicles and simulator: what a node found (``Result``), what that
-comes to over a fleet (``summarise``), and which of two models is better (``is_better``).
+"""The one evaluation of cloud, vehicles and simulator: what a node found (``Result``), and what
+that comes to over a fleet (``summarise``). ``comparison`` says which of two models is better.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from math import fsum, isfinite, isnan, nan
+from math import fsum, isfinite, nan
 from statistics import median_low
 from typing import Annotated
 
@@ -17,10 +17,8 @@ from pydantic import Field
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.evaluation.influence import (
     SCORES,
-    WEIGHT_MEDIANS_MAX,
     BoundedPool,
     capped,
-    num_trimmed,
     speak_for,
 )
 from hetertrain_core.evaluation.names import (
@@ -301,7 +299,7 @@ def summarise(results: Iterable[Result], first: str | None = None) -> Summary:
     is left out of that metric only.
     """
     found = sorted(results, key=lambda result: result.node)
-    counted = _counted(found)
+    counted = counted_results(found)
     names = Counter({first: len(counted)} if first else {})
     names.update(name for result in counted for name in result.metrics)
     usual = dict(names.most_common(METRICS_MAX))
@@ -410,152 +408,7 @@ def _figure(name: str, pairs: Mapping[str, tuple[float, int]]) -> Figure:
     return figure
 
 
-def is_better(
-    headline: Headline,
-    challenger: Mapping[str, Result],
-    incumbent: Mapping[str, Result],
-    *,
-    is_untrained: bool = False,
-) -> bool:
-    """Compare two models' results, by node, on the nodes that evaluated both. A tie goes to the
-    challenger, which is the newer one. Without a common node, the medians decide.
-
-    Each node has a say between -1 and 1, the relative change of its distance from a perfect value,
-    with a bounded weight. So a node whose values are a thousand times the others' counts as one.
-
-    A value that only one of the two lacks on a node counts as the worst that either has anywhere,
-    so a model never gains by failing on difficult data. A crash says nothing about the incumbent.
-
-    A pooled score, such as F1, is compared by ``compare_pooled``. Without events, as in a sample
-    that has no positives, a trained incumbent stays: a model that never alarms would look perfect.
-
-    Args:
-        headline: the metric to compare.
-        challenger: the newer model's results.
-        incumbent: those of the best model so far.
-        is_untrained: the incumbent is the initial model. It also loses if the challenger is better
-            on half of the nodes, by however little, or if there are no events.
-    """
-    if pooled := compare_pooled(headline, challenger, incumbent):
-        if isnan(pooled.gain):
-            # The incumbent may have failed on just the nodes that have the events.
-            found = pooled.repaired and summarise(challenger.values()).metrics.get(headline.name)
-            return (is_untrained or bool(found)) and not pooled.lost
-        return (pooled.gain, pooled.repaired) >= (0, pooled.lost)
-    new, old = (scores_by_node(headline, results) for results in (challenger, incumbent))
-    common = challenger.keys() & incumbent.keys() & (new.keys() | old.keys())
-    common -= {node for node, result in incumbent.items() if result.failure}
-    if not new or not old:
-        # Nodes with one class each have no AUC of their own, but one together.
-        ours, theirs = (summarise(s.values(), headline.name) for s in (challenger, incumbent))
-        return bool(new) or headline.name in ours.figures.keys() - theirs.figures.keys()
-    if not common:
-        return median_low(new.values()) >= median_low(old.values())
-    worst = min([*new.values(), *old.values()])
-    scores = {node: (new.get(node, worst), old.get(node, worst)) for node in common}
-    if is_untrained and 2 * sum(ours > theirs for ours, theirs in scores.values()) >= len(scores):
-        return True
-    says = _says(headline, scores)
-    weights = bounded_weights(
-        {n: max(challenger[n].examples, incumbent[n].examples, 1) for n in common}
-    )
-    balance = fsum(capped([weights[node] * says[node] for node in common]))
-    return (balance, len(common & new.keys())) >= (0, len(common & old.keys()))
-
-
-@dataclass(frozen=True, slots=True)
-class PooledComparison:
-    """Two models' errors in a ``BoundedPool`` of their common nodes; NaN: it has no events."""
-
-    new_error: float
-    old_error: float
-    paired: int
-    lost: int
-    """Further nodes, on which only the newer model has failed."""
-    repaired: int
-    """Further nodes, on which only the older model's outputs are not finite."""
-
-    @property
-    def nodes(self) -> int:
-        """How many nodes count."""
-        return self.paired + self.lost + self.repaired
-
-    @property
-    def gain(self) -> float:
-        """The share by which the error is smaller, or NaN. Apart from exceptions, a lost node
-        counts as -1 and a repaired one as 1.
-        """
-        if isnan(change := self.old_error - self.new_error):
-            return nan
-        share = change / max(abs(self.old_error), abs(change)) if change else 0.0
-        gains = [-1.0] * self.lost + [share] * self.paired + [1.0] * self.repaired
-        trimmed = num_trimmed(self.nodes)
-        kept = gains[trimmed:-trimmed] or gains[:1]
-        return fsum(kept) / len(kept)
-
-
-def compare_pooled(
-    headline: Headline, challenger: Mapping[str, Result], incumbent: Mapping[str, Result]
-) -> PooledComparison | None:
-    """Compare two models by a pooled F1, IoU, mAP, AUC or R².
-
-    Returns:
-        None if the nodes' own values decide: the metric is another one, most nodes give plain
-        numbers, or there are only one or two nodes and each has events.
-    """
-    name = headline.name
-    new, old = (
-        statistics_by_node(name, _counted(side.values())) for side in (challenger, incumbent)
-    )
-    paired = sorted(node for node in new.keys() & old.keys() if new[node].form == old[node].form)
-    if not paired or new[paired[0]].kind not in SCORES:
-        return None
-    ours, theirs = (scores_by_node(headline, side).keys() for side in (challenger, incumbent))
-    if len((ours & theirs).difference(paired)) >= len(paired):
-        return None
-    lost = (old.keys() & challenger.keys()) - new.keys() - ours
-    repaired = [
-        n for n, r in incumbent.items() if n in new and n not in old and r.is_non_finite(name)
-    ]
-    together = BoundedPool([new[node] for node in paired], [old[node] for node in paired])
-    is_few = len(paired) + len(lost) + len(repaired) < DOMINANCE_NODES_MIN
-    if is_few and together.has_only_witnesses and (ours & theirs).issuperset(paired):
-        return None
-    errors = [1 - value if headline.direction == "max" else value for value in together.values()]
-    return PooledComparison(errors[0], errors[1], len(paired), len(lost), len(repaired))
-
-
-def _says(headline: Headline, scores: Mapping[str, tuple[float, float]]) -> dict[str, float]:
-    """Turn each node's new and old score into its relative gain, from -1 to 1."""
-    usual = median_low(max(pair) for pair in scores.values())
-    is_maximised = headline.direction == "max"
-    perfect = perfect_value(headline.name, usual, is_maximised=True) if is_maximised else 0.0
-    # Quartered, because a sum of the largest floats overflows.
-    gaps = {node: [(score - perfect) / 4 for score in pair] for node, pair in scores.items()}
-    sizes = {node: abs(new) + abs(old) for node, (new, old) in gaps.items()}
-    # Next to a perfect value, noise would be a large relative change.
-    least = median_low(sizes.values())
-    return {
-        node: (new - old) / max(sizes[node], least) if sizes[node] else 0.0
-        for node, (new, old) in gaps.items()
-    }
-
-
-def bounded_weights(examples: Mapping[str, int]) -> dict[str, int]:
-    """Cap weights at ``WEIGHT_MEDIANS_MAX`` medians, and at those of all other nodes together."""
-    cap = WEIGHT_MEDIANS_MAX * median_low(examples.values())
-    capped = {node: min(count, cap) for node, count in examples.items()}
-    total = sum(capped.values())
-    return {node: min(count, total - count) or count for node, count in capped.items()}
-
-
-def scores_by_node(headline: Headline, results: Mapping[str, Result]) -> dict[str, float]:
-    """Return the nodes' finite headline values, with the sign under which higher is better."""
-    values = {result.node: result.value(headline.name) for result in _counted(results.values())}
-    return {node: headline.score(value) for node, value in values.items() if value is not None}
-
-
-def _counted(results: Iterable[Result]) -> list[Result]:
+def counted_results(results: Iterable[Result]) -> list[Result]:
     """Leave out nodes with other frozen tensors, unless only exceptions would remain."""
     usable = [result for result in results if result.metrics]
     alike = [result for result in usable if not result.differing]

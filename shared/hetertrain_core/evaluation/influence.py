@@ -17,9 +17,10 @@ alarms, and their statistics cannot tell an event from a broken sensor.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from math import nan
+from statistics import median_low
 
 import numpy as np
 from numpy.typing import NDArray
@@ -123,6 +124,14 @@ def capped[Load: (int, float)](loads: Sequence[Load]) -> list[Load]:
         return list(loads)
     limit = WEIGHT_MEDIANS_MAX * sorted(abs(each) for each in loads)[-2]
     return [min(max(each, -limit), limit) for each in loads]
+
+
+def bounded_weights(examples: Mapping[str, int]) -> dict[str, int]:
+    """Cap weights at ``WEIGHT_MEDIANS_MAX`` medians, and at those of all other nodes together."""
+    cap = WEIGHT_MEDIANS_MAX * median_low(examples.values())
+    within = {node: min(count, cap) for node, count in examples.items()}
+    total = sum(within.values())
+    return {node: min(count, total - count) or count for node, count in within.items()}
 
 
 def _median(values: Floats) -> float:

@@ -16,10 +16,10 @@ from math import inf, isfinite, sqrt
 from statistics import median_high, median_low
 
 from hetertrain_core.evaluation.average_precision import FEW_OBJECTS, OBJECTS
+from hetertrain_core.evaluation.comparison import compare_results
 from hetertrain_core.evaluation.evaluation import (
     Headline,
     Result,
-    compare_pooled,
     statistics_by_node,
 )
 from hetertrain_core.evaluation.influence import capped
@@ -203,9 +203,9 @@ def error_ratio(headline: Headline, new: Mapping[str, Result], old: Mapping[str,
         lost its finite value on half of them.
     """
     answered = {node: each for node, each in new.items() if not each.failure}
-    pooled = compare_pooled(headline, answered, old)
-    if pooled is not None and pooled.paired > max(pooled.lost, 1):
-        ratio = pooled.new_error / max(pooled.old_error, SCORE_ERROR_MIN)
+    found = compare_results(headline, answered, old)
+    if found.pooled and len(found.nodes) > max(len(found.lost), 1):
+        ratio = found.pooled.new / max(found.pooled.old, SCORE_ERROR_MIN)
         return ratio if isfinite(ratio) else 0.0
     pairs = [
         (new[node].value(headline.name), before)

@@ -118,3 +118,6 @@ class Alternatives(Message):
     signed bytes begin with ``hetertrain retry``, a space and that number instead of ``hetertrain
     release``. A vehicle forgets its own rollback if the number is greater than any before, and
     never forgets a ``Recall``."""
+    unproven: Annotated[tuple[FileName, ...], Field(max_length=RELEASES_MAX)] = ()
+    """Releases for which the fleet has too little evidence. The vehicle keeps comparing such a
+    release with its predecessor after its canary period."""

@@ -146,6 +146,10 @@ class WatchRule:
             return self.factor * self.limit
         return current * (self.factor if current >= 0 else 2 - self.factor)
 
+    def progress(self, seconds: float) -> float:
+        """Return a time as a multiple of the rule's time."""
+        return seconds / self.seconds if self.seconds else inf
+
     def allows(self, value: float, current: float) -> bool:
         """Tell whether a value meets the rule, given the value of ``current``."""
         return holds(value, self.sign, (self.limit_for(current),))

@@ -9,12 +9,11 @@ from hetertrain import metrics
 from hetertrain_cloud.decisions.divergence import FleetScore, Point, find_divergence, has_drifted
 from hetertrain_cloud.evaluation.harm import HARM_FACTOR
 from hetertrain_cloud.schemas.options.job_options import StopRule
-from hetertrain_core.evaluation.comparison import gain_over
+from hetertrain_core.evaluation.comparison import gain_over, is_better
 from hetertrain_core.evaluation.evaluation import (
     Headline,
     Result,
     choose_headline,
-    is_better,
     summarise,
 )
 from hetertrain_core.evaluation.messages import checked
@@ -140,9 +139,9 @@ def names_another_car_as_an_outlier(liar, is_faulty):
 
 def _score(liar, name, mistakes):
     found = results(liar, name, mistakes)
-    by_node = {car: (each.value(name), each.examples) for car, each in found.items()}
+    by_node = {car: each.value(name) for car, each in found.items()}
     score = FleetScore.of(summarise(found.values(), name).figures[name])
-    return score.of_sample(value for value, _ in by_node.values()), by_node
+    return score.of_sample(by_node.values()), by_node
 
 
 def finds_drift(liar, has_changed):

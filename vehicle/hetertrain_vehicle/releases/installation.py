@@ -88,6 +88,8 @@ class AssignedRelease:
     """The releases whose stage has no place for this vehicle yet."""
     retries: Mapping[str, int] = field(default_factory=dict)
     """By release, the number under which a publisher has offered it again."""
+    unproven: Sequence[str] = ()
+    """The releases whose comparison goes on after their canary period."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,6 +232,9 @@ class Installation:
             self.progress.recalled, self._must_save = [*known, *news][-RECALLS_MAX:], True
         for name, number in order.retries.items():
             self._must_save |= self.progress.retry(name, number, self.disk.current)
+        for name, trial in self.progress.trials.items():
+            self._must_save |= trial.is_wanted != (name in order.unproven)
+            trial.is_wanted = name in order.unproven
 
     def report(self, reports: Iterable[AnyReport]) -> None:
         """Count what the application has measured."""

@@ -101,6 +101,7 @@ class _Assigned:
     recall: Recall | None = None
     alternatives: list[ReleaseOffer] = field(default_factory=list)
     held: Sequence[str] = ()
+    unproven: Sequence[str] = ()
     retries: list[tuple[ReleaseOffer, int]] = field(default_factory=list)
 
     def of_job(self, job: str, recalled: Sequence[str]) -> AssignedRelease:
@@ -113,6 +114,7 @@ class _Assigned:
             [each for each in self.alternatives if each.manifest.job == job],
             self.held,
             {each.name: number for each, number in self.retries if each.manifest.job == job},
+            self.unproven,
         )
 
 
@@ -293,7 +295,7 @@ class Releases(Part):
             earlier = (self._offer(unpack_as(Release, each), now) for each in given.earlier)
             offers = *earlier, *(offer for offer, _ in found.retries)
             found.alternatives = [each for each in offers if not each.refusal]
-            found.held = given.held
+            found.held, found.unproven = given.held, given.unproven
 
     def _read(self, order: Assignment, now: float) -> None:
         self._read_at = math.inf

@@ -6,8 +6,9 @@ by the minutes driven, and many fleets can use it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from itertools import batched, islice
 from typing import NamedTuple
 
 import numpy as np
@@ -15,8 +16,10 @@ import numpy as np
 from hetertrain_bench.learning.verdicts.cases import Agent, Case
 from hetertrain_bench.learning.verdicts.schedules import draw_schedules
 from hetertrain_bench.learning.verdicts.sources import ROUTE_MINUTES, Values
+from hetertrain_cloud.control.releases.rollout.assigned_releases import needs_more
 from hetertrain_cloud.control.releases.rollout.rollout import hear
 from hetertrain_cloud.control.releases.rollout.rollout_state import Rollout
+from hetertrain_core.releases.canary.detections import COSTS
 from hetertrain_core.releases.canary.disagreement import DisagreementReport
 from hetertrain_core.releases.canary.shadow import PairReport
 from hetertrain_core.releases.record import ReleaseRecord
@@ -30,6 +33,10 @@ OLD, NEW = RELEASES = "old", "new"
 HISTORY_MINUTES, MINUTES_MAX = (120, 481), 720
 HEARTBEAT_MINUTES = frozenset((*range(5, 30, 5), *range(30, 120, 10), *range(120, MINUTES_MAX, 20)))
 """A car judges and tells the cloud after these minutes of driving, and around each power cut."""
+LATER_MINUTES = 40
+"""After its canary period, it does so at this interval."""
+DETECTOR_LAPS, MEANS_MINUTES = 3, 600
+"""A detector's rare events then go on for about a year, and other errors for two weeks."""
 Minute = dict[str, tuple[float, float]]
 """By metric, the old and the new model's value."""
 
@@ -38,9 +45,18 @@ class Course(NamedTuple):
     """How the new release fares in one car, unless the cloud rolls it back."""
 
     records: list[ReleaseRecord]
-    """What the cloud knows, by the minutes driven. The last record is final."""
+    """What the cloud knows, by the minutes driven. The last record ends the canary period."""
     contrast: float
     """The truth: the contrast of the two models' long-run means in this car."""
+    more: Iterator[ReleaseRecord]
+    later: list[ReleaseRecord]
+    """The records of the minutes in which the cloud asks for more, as far as they were needed."""
+
+    def record(self, minutes: int) -> ReleaseRecord:
+        """Return what the cloud knows once the car has compared for so many minutes, from 1."""
+        self.later.extend(islice(self.more, max(0, minutes - len(self.records) - len(self.later))))
+        known = self.later if minutes > len(self.records) and self.later else self.records
+        return known[min(minutes - len(self.records) * (known is self.later), len(known)) - 1]
 
 
 def rollout_of(case: Case, digest: str = NEW) -> Rollout:
@@ -75,7 +91,21 @@ def draw_course(rng: np.random.Generator, route: Values, case: Case, agent: Agen
         records.append(car.records[NEW])
         if not car.is_comparing:
             break
-    return Course(records, case.metric.contrast(route))
+    more = _go_on(car, rng.spawn(1)[0], case, np.roll(route, -len(records), axis=1))
+    return Course(records, case.metric.contrast(route), more, [])
+
+
+def _go_on(
+    car: Car, rng: np.random.Generator, case: Case, route: Values
+) -> Iterator[ReleaseRecord]:
+    """Yield the records of each further minute for which a last stage waits."""
+    car.ask_for_more()
+    is_detector = case.metric.rule.metric in COSTS
+    route = np.tile(route, DETECTOR_LAPS) if is_detector else route[:, :MEANS_MINUTES]
+    for block in batched(_minutes(rng, case, route), LATER_MINUTES, strict=False):
+        if car.is_comparing:
+            car.drive_on(block)
+            yield from [car.records[NEW]] * (len(block) - 1) + [car.heartbeat()[NEW]]
 
 
 def use_old_release(
@@ -134,6 +164,13 @@ class Car:
         )
         self._start()
 
+    def ask_for_more(self) -> None:
+        """Give the order that the cloud gives while its last stage lacks evidence."""
+        last = replace(self._rollouts[NEW], shares=(1.0,))
+        self._order = replace(self._order, unproven=[NEW] * needs_more(last, self.records[NEW]))
+        self._machine.take(self._order, self._now)
+        self._perform_effects()
+
     def drive(self, values: Minute, disagreements: Iterable[float] = ()) -> None:
         """Let a minute pass, in which the application reports errors or disagreements."""
         machine, active, shadow = self._machine, self._disk.current, self._disk.shadow
@@ -143,6 +180,16 @@ class Car:
         if values or disagreements:
             machine.report([own, PairReport(shadow, active, values)] if shadow else [own])
         machine.report(DisagreementReport(shadow, active, each) for each in disagreements)
+
+    def drive_on(self, minutes: Sequence[Minute]) -> None:
+        """Drive many minutes. A detector's many empty pairs go straight to the canary period."""
+        trial = self._machine.progress.trials[NEW]
+        for values in minutes:
+            if trial.pairs and trial.pairs.counts and not any(map(any, values.values())):
+                trial.pairs.differences.add(0.0)
+                trial.pairs.pass_time(60)
+            else:
+                self.drive(values)
 
     def heartbeat(self, *, loses_power: bool = False) -> dict[str, ReleaseRecord]:
         """A power cut loses the last minute, unless that has brought a verdict."""

@@ -72,6 +72,7 @@ def measure(
             "cars": size,
             "releases": num,
             "rolled_back": fmean(each["rolled_back"] for each in found),
+            "complete": fmean(not (each["rolled_back"] or each["undecided"]) for each in found),
             "undecided": fmean(each["undecided"] for each in found),
             "exposed": median(each["cars_exposed"] / size for each in found),
             "days": median(each["days"] for each in found),

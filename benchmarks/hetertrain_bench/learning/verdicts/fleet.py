@@ -86,6 +86,7 @@ def release(rng: np.random.Generator, pool: Pool, case: Case, size: int) -> Resu
     rollout, records, minutes = _roll_out(rollout, fleet, cars, schedules, depot)
     used = best_evidence(comparisons(case.metric.rule, records))
     final = {node: cars[int(node)].records[-1] for node in fleet}
+    final |= {node: each for node, each in records.items() if each.is_against}
     if rollout.state == Phase.COMPLETE:  # Late failures still count.
         rollout = step(rollout, fleet, final, 60 * minutes).rollout
     is_back = rollout.state == Phase.TAKEN_BACK
@@ -118,11 +119,14 @@ def _roll_out(
         if (offered := reached & depot.connected(len(cars), now) & np.isinf(driven_before)).any():
             driven_before = np.where(offered, schedules.driven(now), driven_before)
         now += _minutes_to_next_look(now - rollout.since / 60, len(cars))
-        begun = np.ceil(schedules.driven(now) - driven_before).clip(0, ends).astype(int)
+        driven = schedules.driven(now)
+        if not rollout.is_last_stage:  # Only the last stage asks for more than a canary period.
+            driven_before = np.maximum(driven_before, driven - ends)
+        begun = np.ceil(driven - driven_before).clip(0).astype(int)
         begun = np.where(depot.connected(len(cars), now), begun, heard)
         news, heard = np.flatnonzero(begun != heard).tolist(), begun
         for car in news:
-            records[str(car)] = replace(cars[car].records[begun[car] - 1], heard_at=60 * now)
+            records[str(car)] = replace(cars[car].record(begun[car]), heard_at=60 * now)
         if news or is_new_stage:
             rollout = step(rollout, fleet, records, 60 * now, measured=measured).rollout
     return rollout, records, now

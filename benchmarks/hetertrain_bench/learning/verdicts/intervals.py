@@ -14,7 +14,7 @@ import numpy as np
 from hetertrain_bench.harness import Results
 from hetertrain_bench.learning.verdicts.metrics import MAE
 from hetertrain_bench.learning.verdicts.sources import ROUTE_MINUTES, Values
-from hetertrain_cloud.decisions.fleet_comparison import difference_of
+from hetertrain_cloud.decisions.fleet_comparison import fleet_difference
 from hetertrain_core.releases.canary.shadow import Paired, Pairs
 
 MINUTES, SAMPLE_SHARE, SAMPLE_MIN = (30, 120), 0.05, 2
@@ -22,8 +22,8 @@ MINUTES, SAMPLE_SHARE, SAMPLE_MIN = (30, 120), 0.05, 2
 
 def covers(results: Mapping[int, Paired], truths: Sequence[float]) -> bool | None:
     """Check the interval of some cars, by their indices in ``truths``; None if there is none."""
-    found, cars = difference_of(results.values(), len(truths)), list(results)
-    if found.contrast is None:
+    found, cars = fleet_difference(results.values(), len(truths)), list(results)
+    if not found.vehicles:
         return None
     claimed = np.delete(truths, [cars[each] for each in found.outliers]).mean()
     return bool(abs(found.contrast - claimed) <= found.radius)

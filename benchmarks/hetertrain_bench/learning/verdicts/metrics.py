@@ -7,8 +7,8 @@ from typing import NamedTuple
 import numpy as np
 
 from hetertrain_bench.learning.verdicts.sources import Values
+from hetertrain_core.evaluation.difference import contrast_of
 from hetertrain_core.releases.canary.detections import COUNTS
-from hetertrain_core.releases.canary.shadow import contrast_of
 from hetertrain_core.releases.release import WatchRule
 
 PREDICTIONS_A_MINUTE, EVENTS_A_MINUTE = 60, 1 / 300

@@ -26,8 +26,10 @@ class Schedules(NamedTuple):
     lengths: Values
 
     def driven(self, now: float) -> Values:
-        """Return how long each car has driven."""
-        return np.asarray(np.clip(now - self.starts, 0, self.lengths).sum(1))
+        """Return how long each car has driven. After its last trip, it repeats them all."""
+        laps, rest = np.divmod(now, (self.starts + self.lengths).max(1))
+        within = np.clip(rest[:, None] - self.starts, 0, self.lengths).sum(1)
+        return np.asarray(laps * self.lengths.sum(1) + within)
 
 
 def draw_schedules(rng: np.random.Generator, num_cars: int, table: Path | None) -> Schedules:

@@ -8,7 +8,7 @@ from operator import itemgetter
 
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import words
-from hetertrain_cloud.console.cards import evaluations
+from hetertrain_cloud.console.cards import contest, evaluations
 from hetertrain_cloud.console.cards.parameters_card import ParametersCard
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.screens.job import (
@@ -33,12 +33,13 @@ from hetertrain_cloud.console.widgets.forms import FormField, unlisted
 from hetertrain_cloud.console.widgets.list_screen import Columns, ListColumn, ListTable
 from hetertrain_cloud.schemas.evaluations import HeadlineShown
 from hetertrain_cloud.schemas.jobs import JobShown, Measurement
+from hetertrain_cloud.schemas.versions import ResultShown
 from hetertrain_cloud.text import figure_text
-from hetertrain_cloud.text.description import State
 from hetertrain_cloud.text.job_text import has_poor_coverage
 from hetertrain_core.base.url_paths import url_path
+from hetertrain_core.evaluation.evaluation import Headline
 
-JOBS = 200
+JOBS, RESULTS = 200, 200
 JOBS_MAX = len(COLOURS)
 """There is a colour for each."""
 COLUMNS: Columns[Mapping[str, object]] = (
@@ -55,22 +56,22 @@ COLUMNS: Columns[Mapping[str, object]] = (
 
 
 def best_rows(
-    jobs: Iterable[JobShown], reached: Mapping[str, Measurement]
+    jobs: Iterable[JobShown], reached: Mapping[str, Measurement], found: contest.NodeResults
 ) -> list[dict[str, object]]:
     """Return each job's best version; among jobs with one headline, the best first.
 
-    Poorly covered jobs come last. ``reached`` has the best versions' measurements, by job.
+    Poorly covered jobs come last. ``reached`` has the best versions' measurements, and ``found``
+    their nodes' results, by job.
     """
     ranked = [(j, j.headline) for j in jobs if j.headline and j.headline.name in j.best_metrics]
     ranked.sort(key=lambda pair: _rank(*pair))
     rows = []
     for _, group in groupby(ranked, key=lambda pair: _rank(*pair)[:2]):
         rivals = list(group)
-        first = [job.name for job, of in rivals if _rank(job, of) == _rank(*rivals[0])]
-        winner = State("tied" if first[1:] else "winner", "good") if rivals[1:] else None
-        for job, headline in rivals:
-            result = {"result": winner if job.name in first else None}
-            rows.append(_best_row(job, headline, reached.get(job.name)) | result)
+        metric = Headline(rivals[0][1].name, "min" if rivals[0][1].direction == "min" else "max")
+        results = contest.results_of(metric, [job for job, _ in rivals], found)
+        for (job, headline), result in zip(rivals, results, strict=True):
+            rows.append(_best_row(job, headline, reached.get(job.name)) | {"result": result})
     return rows
 
 
@@ -169,6 +170,7 @@ class Compare:
     async def _refresh(self) -> None:
         api, jobs = self._view.api, []
         reached: dict[str, Measurement] = {}
+        found: dict[str, list[ResultShown]] = {}
         for name in self._jobs:
             try:
                 self._runs[name] = await api.send(routes.list_metrics(name, points=CURVE_POINTS))
@@ -178,6 +180,8 @@ class Compare:
                     best = routes.list_metrics(name, after=top - 1, limit=1)
                     if rows := await api.send(best):
                         reached[name] = rows[0]
+                        results = routes.list_results(name, top, limit=RESULTS)
+                        found[name] = (await api.send(results)).items
                 jobs.append(job)
             except ProblemAnswer as problem:
                 if problem.status not in (404, 422):
@@ -189,7 +193,7 @@ class Compare:
         names = {name for rows in self._runs.values() for name in by_metric(rows)}
         self._grid.show(sorted(names & headlines) + sorted(names - headlines))
         self._draw()
-        self._table.show(best_rows(jobs, reached))
+        self._table.show(best_rows(jobs, reached, found))
         await self._parameters.refresh(jobs)
 
     def _show_missing(self, jobs: list[str]) -> None:

@@ -10,7 +10,7 @@ from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.jobs.spread import histogram
 from hetertrain_cloud.control.releases.production_error import by_label
 from hetertrain_cloud.control.releases.rollout.rollout_state import Fleet, Rollout
-from hetertrain_cloud.control.releases.rollout.stage_tally import WORSE_SHARE_MAX
+from hetertrain_cloud.decisions.canary import WORSE_SHARE_MAX
 from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.schemas.shadows import (
     HARMED_NAMED,

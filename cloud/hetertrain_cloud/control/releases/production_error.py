@@ -154,7 +154,7 @@ def _groups(windows: Mapping[str, Window], fleet: Fleet, sign: str) -> dict[str,
     return {label: GroupFigures(**asdict(summarise(own, sign))) for label, own in groups}
 
 
-def by_label[T](figures: Mapping[str, T], fleet: Fleet) -> dict[str, list[T]]:
+def by_label[T](figures: Mapping[str, T], fleet: Fleet, groups_max: int = 0) -> dict[str, list[T]]:
     """Group vehicles' figures by KEY=VALUE. Keys with few values, so large groups, come first."""
     by_key: defaultdict[str, defaultdict[str, list[T]]] = defaultdict(lambda: defaultdict(list))
     for node, figure in figures.items():
@@ -162,7 +162,7 @@ def by_label[T](figures: Mapping[str, T], fleet: Fleet) -> dict[str, list[T]]:
             by_key[key][value].append(figure)
     found: dict[str, list[T]] = {}
     for key, values in sorted(by_key.items(), key=lambda each: (len(each[1]), each[0])):
-        if len(values) <= VALUES_MAX and len(found) + len(values) <= GROUPS_MAX:
+        if len(values) <= VALUES_MAX and len(found) + len(values) <= (groups_max or GROUPS_MAX):
             found |= {f"{key}={value}": own for value, own in sorted(values.items())}
     return found
 

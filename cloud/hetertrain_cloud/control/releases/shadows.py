@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping
+from typing import Literal
 
 from sqlalchemy.orm import Session as Transaction
 
@@ -17,9 +18,9 @@ from hetertrain_cloud.control.releases import disagreements, verdicts
 from hetertrain_cloud.control.releases.production_error import by_label
 from hetertrain_cloud.control.releases.releases import active_vehicles, rollout_of
 from hetertrain_cloud.control.releases.rollout.rollout_state import Fleet
-from hetertrain_cloud.control.releases.rollout.stage_tally import WORSE_SHARE_MAX, is_excused
+from hetertrain_cloud.control.releases.rollout.stage_tally import is_excused
 from hetertrain_cloud.decisions import canary
-from hetertrain_cloud.decisions.fleet_comparison import best_evidence, difference_of, ratio_of
+from hetertrain_cloud.decisions.fleet_comparison import best_evidence, fleet_difference
 from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.schemas.shadows import (
     HARMED_NAMED,
@@ -32,6 +33,7 @@ from hetertrain_cloud.schemas.shadows import (
     Verdict,
 )
 from hetertrain_cloud.schemas.spread import NAMED_MAX
+from hetertrain_core.evaluation.difference import ratio_of
 from hetertrain_core.evaluation.influence import speak_for
 from hetertrain_core.evaluation.names import direction_of
 from hetertrain_core.releases.canary.detections import COSTS
@@ -122,7 +124,7 @@ def of_vehicle(release: Release, record: ReleaseRecord) -> VehicleComparison | N
     if own is None or own.reference is Reference.LIMIT:
         return None
     worse = _worse(release, next(iter(record.metrics), ""))
-    verdict = "failing" if own.has_failed else _verdict(_side(own), worse)
+    verdict = "failing" if own.has_failed else _verdict(own.side, worse)
     return VehicleComparison(verdict=verdict, ratio=_ratio(own), is_unpaired=own.is_unpaired)
 
 
@@ -152,7 +154,7 @@ def _worse(release: Release, metric: str) -> int:
 def _status(results: Mapping[str, Paired], fleet: Fleet, metric: str, worse: int) -> ShadowStatus:
     sizes = Counter(f"{key}={value}" for labels in fleet.values() for key, value in labels.items())
     groups = by_label({node: each for node, each in results.items() if node in fleet}, fleet)
-    harmed = [(node, each) for node, each in results.items() if worse * _side(each) > 0]
+    harmed = [(node, each) for node, each in results.items() if worse * each.side > 0]
     harmed.sort(key=lambda pair: (-worse * pair[1].contrast, -_added_mistakes(pair[1])))
     named = results.items() if len(results) <= NAMED_MAX else ()
     ratios = [ratio_of(each.contrast) for each in results.values() if not each.has_failed]
@@ -171,26 +173,30 @@ def _status(results: Mapping[str, Paired], fleet: Fleet, metric: str, worse: int
 
 
 def _shown(results: Collection[Paired], num_vehicles: int, worse: int) -> DifferenceShown:
-    found = difference_of(results, num_vehicles)
-    sound = [each for each in results if not each.has_failed]
-    verdict: Verdict
-    if found.failing > WORSE_SHARE_MAX * len(results):
+    found = fleet_difference(results, num_vehicles)
+    sound, verdict = [each for each in results if not each.has_failed], _verdict(found.side, worse)
+    if found.failing > canary.WORSE_SHARE_MAX * len(results):
         verdict = "failing"
-    elif found.interval is None:
+    elif not sound:
         verdict = "waiting"
-    else:
-        verdict = _verdict(int(found.interval[0] > 1) - int(found.interval[1] < 1), worse)
-    lacks = "vehicles" if found.lacks_vehicles else "time"
-    return DifferenceShown.of(
-        found,
+    sides, ratio = [each.side for each in sound], found.ratio
+    lacks: Literal["vehicles", "time"] = "vehicles" if found.lacks_vehicles else "time"
+    return DifferenceShown(
         verdict=verdict,
-        interval=found.interval and list(found.interval),
-        num_beyond=0,
-        num_lower=found.lower,
-        num_higher=found.higher,
-        num_unpaired=found.unpaired,
+        vehicles=found.vehicles,
+        failing=found.failing,
+        seconds=sum(each.seconds for each in sound),
+        value=found.new,
+        active=found.old,
+        change=ratio - 1 if sound else None,
+        margin=abs(found.interval[ratio < 1] - ratio) if sound else None,
+        ratio=ratio if sound else None,
+        interval=list(found.interval) if sound else None,
+        num_lower=sides.count(-1),
+        num_higher=sides.count(1),
+        num_unpaired=sum(each.is_unpaired for each in sound),
         num_outliers=len(found.outliers),
-        ratio_with_outliers=None if found.overall is None else ratio_of(found.overall),
+        ratio_with_outliers=ratio_of(found.overall) if sound else None,
         lacks=lacks if verdict == "undecided" and found.radius else None,
         is_pooled=bool(sound) and all(each.counts for each in sound),
         has_limit=2 * sum(each.reference is Reference.LIMIT for each in results) > len(results),
@@ -203,10 +209,6 @@ def _verdict(side: int, worse: int) -> Verdict:
     if worse:
         return "worse" if side == worse else "better"
     return "higher" if side > 0 else "lower"
-
-
-def _side(own: Paired) -> int:
-    return own.side if own.reference is Reference.SAME_INPUTS and not own.has_failed else 0
 
 
 def _ratio(own: Paired) -> float | None:

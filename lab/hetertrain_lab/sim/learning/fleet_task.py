@@ -38,12 +38,12 @@ from hetertrain._task.tensors import state_of
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_core.aggregation.bound import Start
 from hetertrain_core.base.errors import DeviceError, TaskError, TrainError
+from hetertrain_core.evaluation.comparison import is_better
 from hetertrain_core.evaluation.evaluation import (
     Headline,
     Result,
     check_direction,
     choose_headline,
-    is_better,
 )
 from hetertrain_core.learning.layout import matches
 from hetertrain_core.protocol.description import differing

@@ -6,8 +6,9 @@ the cloud decides (``canary``), and fails the release only for a gross miss. A v
 its results must decide alone.
 
 All times are powered time: they stand still while the agent does not run. A failure is final. After
-a pass, pairs are collected up to ``PATIENCE`` times the rule's time, and can still show a gross
-miss. From then on, the vehicle only reports its recent error (``production_error``).
+a pass, pairs are collected up to ``PATIENCE`` times the rule's time, or while the cloud asks for
+them, and can still show a gross miss. From then on, the vehicle only reports its recent error
+(``production_error``).
 
 The errors of neighbouring seconds resemble each other, so a canary period's own first reports say
 little about its noise. The margin of an early verdict therefore comes from the blocks of time that
@@ -23,6 +24,8 @@ from typing import Self
 
 from pydantic import BaseModel, Field, model_validator
 
+from hetertrain_core.evaluation.difference import NOISE_ERRORS
+from hetertrain_core.evaluation.over_time import PATIENCE, decide
 from hetertrain_core.learning.metrics import METRICS_MAX
 from hetertrain_core.protocol.rules.comparison import holds
 from hetertrain_core.releases.canary.detections import COUNTS, Detections
@@ -34,7 +37,7 @@ from hetertrain_core.releases.canary.production_error import (
     Window,
     is_too_undefined,
 )
-from hetertrain_core.releases.canary.shadow import NOISE_ERRORS, Paired, Pairs, Reference, renewed
+from hetertrain_core.releases.canary.shadow import Paired, Pairs, Reference, renewed
 from hetertrain_core.releases.changed_task import WIDENED, widened
 from hetertrain_core.releases.release import (
     CHECKED,
@@ -66,7 +69,6 @@ UNDEFINED_MIN = 3
 GROSS_SHARE, GROSS_SECONDS = 0.25, 7200.0
 """On the same inputs, a miss is gross if it exceeds its noise and this share of the error that the
 rule allows. The share is larger before this time, or before the rule's time if that is shorter."""
-PATIENCE = 3.0
 SEASON_SECONDS = 4 * WINDOW_SECONDS
 """A mean over more than this, two weeks of driving, may be that of another season."""
 SAME_INPUTS = " on the same inputs"
@@ -117,6 +119,8 @@ class CanaryPeriod(BaseModel):
     """The comparison for the cloud, as a ``Paired`` in hexadecimal."""
     is_open: bool = False
     """Whether that comparison goes on after a pass."""
+    is_wanted: bool = False
+    """Whether the cloud asks for more of it, because the fleet has too little evidence."""
     retry: int = 0
     """The greatest number under which a publisher has offered the release again."""
 
@@ -136,7 +140,7 @@ class CanaryPeriod(BaseModel):
     @property
     def is_running(self) -> bool:
         """Whether further evidence can change the verdict."""
-        return self.is_good is None or (self.is_good and self.is_open)
+        return self.is_good is None or (self.is_good and (self.is_open or self.is_wanted))
 
     def compares_outputs(self, rule: WatchRule | None) -> bool:
         """Tell whether a rule bounds the distance from the previous model. It does not if the
@@ -408,7 +412,7 @@ class CanaryPeriod(BaseModel):
         own = replace(own, active=current.value, noise=noise, reference=Reference.EARLIER_DRIVES)
         usual = Detections.of(rule.metric, {n: each.value for n, each in before.means.items()})
         if self.counts and usual:
-            return own.counted(self.counts, Detections().plus(usual, here.num))
+            return own.counted(self.counts, Detections().plus(usual, min(here.num, current.num)))
         return own
 
     @staticmethod
@@ -422,12 +426,12 @@ class CanaryPeriod(BaseModel):
     ) -> Judgement:
         """Keep a comparison for the cloud, and fail if it misses the limit by over ``margin``."""
         is_over = self.elapsed(rule) >= rule.seconds
-        if is_alone and not self.is_good:
-            if self.measured_seconds >= PATIENCE * rule.seconds:
-                margin = own.noise
-            else:
-                is_over &= rule.allows(own.value + rule.worse * own.noise, own.active)
-        has_missed = rule.worse * (own.value - rule.limit_for(own.active)) > margin
+        excess = rule.worse * (own.value - rule.limit_for(own.active))
+        has_missed = excess > margin
+        if is_alone and is_over and not self.is_good:
+            progress = max(1.0, rule.progress(self.measured_seconds))
+            is_good = decide(excess, margin, progress, lead=own.noise, chance=own.noise)
+            has_missed, is_over = is_good is False, is_good is not None
         if own.counts and own.reference is not Reference.SAME_INPUTS:
             # Without an event, a vehicle's score is 0 however good the detector is.
             has_missed &= any(self.means.get(name, Mean()).value for name in COUNTS[::2])

@@ -10,14 +10,16 @@ One that has another model, but cannot compare the two, gives no verdict and say
 
 from __future__ import annotations
 
-from math import inf, nan, sqrt
-from statistics import stdev
+from dataclasses import replace
+from math import inf, nan
 from typing import NamedTuple
 
 from pydantic import BaseModel, Field
 
+from hetertrain_core.evaluation.difference import NOISE_ERRORS
+from hetertrain_core.evaluation.over_time import EARLY_RADII, decide
 from hetertrain_core.releases.canary.production_error import VALUE_MAX, is_too_undefined
-from hetertrain_core.releases.canary.shadow import NOISE_ERRORS, Paired, Pairs, Reference, renewed
+from hetertrain_core.releases.canary.shadow import Paired, Pairs, Reference, renewed
 from hetertrain_core.releases.release import (
     CHECKED,
     DISAGREEMENT,
@@ -31,8 +33,6 @@ from hetertrain_core.releases.standing import NO_REASON, ReasonCode, Why
 
 EARLY_SECONDS = 600.0
 """No distance fails a release before this time or the rule's, since a trip's start is untypical."""
-PATIENCE = 3.0
-"""A miss that is within the noise is watched for up to this many times the rule's time."""
 FAILURES_MIN = 3
 QUIET_SECONDS_MIN = 60.0
 RECENT_SHARE, RECENT_SECONDS_MIN = 0.1, 20.0
@@ -107,12 +107,8 @@ class Disagreements(BaseModel):
         return Why(_OLD_FAILS if is_old else _NO_MEASURE, ReasonCode.SILENT)
 
     def measure(self) -> Paired:
-        """Return the present comparison. Its noise comes from batch means, as that of errors."""
-        pairs, own = self.pairs, self.pairs.differences
-        means = [batch.new / batch.num for batch in pairs.batches]
-        noise = stdev(means) / sqrt(len(means)) if len(means) > 1 else own.value
-        value = nan if not own.num or is_too_undefined(pairs.num_failed, own.num) else own.value
-        return Paired(value, 0.0, noise, pairs.seconds, pairs.num, Reference.OUTPUTS)
+        """Return the present comparison."""
+        return replace(self.pairs.measure(), reference=Reference.OUTPUTS)
 
     def paired(self, reports_min: int, rule_seconds: float = inf) -> Paired | None:
         """Return the comparison for heartbeats, or None while there is too little evidence."""
@@ -157,13 +153,10 @@ class Disagreements(BaseModel):
 
     def _weigh(self, rule: WatchRule) -> Judgement:
         own, value = self.measure(), self.pairs.differences.value
-        is_good: bool | None = None
-        if rule.allows(value, 0):
-            is_good = own.seconds >= rule.seconds or None
-        elif own.seconds >= min(rule.seconds, EARLY_SECONDS):
-            margin = NOISE_ERRORS * own.noise * (own.seconds < PATIENCE * rule.seconds)
-            if own.seconds < rule.seconds:  # Later trips may differ by more than this one shows.
-                margin = max(margin, rule.allowed_error(0))
-            is_good = None if rule.allows(value - rule.worse * margin, 0) else False
+        excess, radius = rule.worse * (value - rule.limit_for(0)), NOISE_ERRORS * own.noise
+        if own.seconds < rule.seconds:  # Later trips may differ by more than this one shows.
+            least = rule.allowed_error(0) / EARLY_RADII if own.seconds >= EARLY_SECONDS else inf
+            radius = max(radius, least)
+        is_good = decide(excess, radius, rule.progress(own.seconds))
         text = f"{DISAGREEMENT} is {value:.4g}, {CHECKED} {rule.sign} {rule.limit_for(0):.4g}"
         return Judgement(is_good, text, ReasonCode.CHECKED)

@@ -17,10 +17,18 @@ import struct
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import copysign, inf, isfinite, isnan, nan, sqrt
-from statistics import fmean, median, median_low
+from statistics import fmean, median
 
 from pydantic import BaseModel
 
+from hetertrain_core.evaluation.difference import (
+    VEHICLES_PER_OUTLIER,
+    Pair,
+    contrast_of,
+    difference_of,
+    ratio_of,
+)
+from hetertrain_core.evaluation.over_time import decide
 from hetertrain_core.protocol.rules.comparison import holds
 from hetertrain_core.releases.release import Mean
 
@@ -38,19 +46,17 @@ so their scatter says nothing about the differences between trips."""
 SURE_ERRORS = 4.8
 """The fleet must break the rule by this many standard errors. It is tested after every trip, for
 years, and errors have heavy tails."""
-CLIP_ERRORS = 3.0
-"""In that test, a vehicle counts as at most this many of its standard errors from the median."""
-OUTLIER_ERRORS, OUTLIER_SHARE, OUTLIER_FACTOR = 6.0, 0.5, 10.0
-OUTLIER_FACTOR_APART = 3.0
+OUTLIER_FACTOR, BROKEN_FACTOR = 2.0, 10.0
+"""An outlier has the first multiple of the others' errors, or a limit or an error that is smaller
+or greater by the second one."""
 UNDEFINED_SHARE_MAX = 0.1
 """Up to this share of reports may be NaN or infinite. They are counted, and left out of means."""
 VALUE_MAX = 1e100
 """A larger value counts as infinite: sums of its square would overflow."""
 FRESH_SECONDS = 7 * 86_400.0
 """A window that has not moved for longer no longer counts."""
-_SIGMA_PER_STEP, SIGMA_PER_DEVIATION = 0.886, 1.483
-"""Ratios for normal noise: the standard deviation to the mean absolute difference of two values,
-and to the median absolute deviation."""
+_SIGMA_PER_STEP = 0.886
+"""For normal noise, this is the standard deviation over the mean distance of two values."""
 _WIRE = struct.Struct("<H3f")
 NO_WINDOW = b"\xff" * _WIRE.size
 """Stands in the place of a window where further bytes follow."""
@@ -250,40 +256,25 @@ def judge_production(
     judged = {node: each for node, each in windows.items() if sign and each.limit is not None}
     if not judged:
         return ProductionVerdict(summarise(windows.values(), ""), is_decayed=was_decayed)
-    excesses = {node: _excess(each, sign) for node, each in judged.items()}
-    broken = _broken_from_the_start(judged, sign)
-    outliers = broken | _outliers(judged, excesses, sign)
-    if broken and len(judged) - len(outliers) < 2:  # The last vehicle must not decide alone.
-        outliers = broken
-    sound = {node: each for node, each in judged.items() if node not in outliers}
-    error, named = summarise(sound.values(), sign), tuple(sorted(outliers))
+    pairs = {node: _pair(each, sign) for node, each in judged.items()}
+    outliers = broken = _broken_from_the_start(judged, sign)
+    if len(judged) - len(broken) > 2:  # The last vehicle must not decide alone.
+        outliers = broken | _far_apart({n: p for n, p in pairs.items() if n not in broken}, sign)
+    sound = [node for node in judged if node not in outliers]
+    error, named = summarise([judged[node] for node in sound], sign), tuple(sorted(outliers))
     if len(judged) < min(2, num_vehicles):
         return ProductionVerdict(error, named, is_decayed=was_decayed)
-    breaks = 2 * error.breaking > error.vehicles
-    is_decayed = breaks and (was_decayed or _is_sure([excesses[node] for node in sound]))
-    return ProductionVerdict(error, named, breaks, is_decayed)
+    breaks, found = 2 * error.breaking > error.vehicles, difference_of([pairs[n] for n in sound])
+    is_sure = decide(found.contrast, SURE_ERRORS * found.noise, progress=1) is False
+    return ProductionVerdict(error, named, breaks, breaks and (was_decayed or is_sure))
 
 
-def _is_sure(excesses: Collection[tuple[float, float]]) -> bool:
-    """Tell whether the vehicles' mean excess is beyond its noise.
-
-    A mean is less noisy than a median. Each vehicle's part in it is clipped, so none decides alone.
-    """
-    values, noises = zip(*excesses, strict=True)
-    noise = fmean(min(each, CLIP_ERRORS * median(noises)) for each in noises)
-    middle, reach = median_low(values), CLIP_ERRORS * noise
-    mean = fmean(min(max(each, middle - reach), middle + reach) for each in values)
-    return mean > SURE_ERRORS * noise / sqrt(len(values))
-
-
-def _excess(window: Window, sign: str) -> tuple[float, float]:
-    """Return by how much a window is beyond its limit, and its noise, as shares of the limit."""
-    assert window.limit is not None, "only such windows are judged"
-    scale = abs(window.limit) or 1.0
+def _pair(window: Window, sign: str) -> Pair:
+    """Return a window's value and its limit, in the order whose contrast is positive for a miss."""
     if isnan(window.value):
-        return inf, 0.0
-    direction = -1 if sign.startswith(">") else 1
-    return direction * (window.value - window.limit) / scale, window.noise / scale
+        return Pair(1.0, 0.0)
+    pair = Pair(window.value, window.limit or 0.0, window.noise)
+    return Pair(pair.old, pair.new, pair.noise) if sign.startswith(">") else pair
 
 
 def _broken_from_the_start(windows: Mapping[str, Window], sign: str) -> set[str]:
@@ -291,33 +282,22 @@ def _broken_from_the_start(windows: Mapping[str, Window], sign: str) -> set[str]
     limits = {node: each.limit or 0.0 for node, each in windows.items()}
     if len(limits) < 3 or not sign.startswith("<") or (usual := median(limits.values())) <= 0:
         return set()
-    lowest, highest = usual / OUTLIER_FACTOR, usual * OUTLIER_FACTOR
-    found = {node for node, limit in limits.items() if not lowest <= limit <= highest}
-    return found if len(found) <= max(1, len(windows) // 5) else set()
+    found = {
+        n for n, each in limits.items() if not 1 / BROKEN_FACTOR <= each / usual <= BROKEN_FACTOR
+    }
+    return found if len(found) <= max(1, len(windows) // VEHICLES_PER_OUTLIER) else set()
 
 
-def _outliers(
-    windows: Mapping[str, Window], excesses: Mapping[str, tuple[float, float]], sign: str
-) -> set[str]:
-    """Name the minority that is not finite, breaks the rule far beyond the others, or has a small
-    fraction of their error, as when the sensor of the target is stuck.
+def _far_apart(pairs: Mapping[str, Pair], sign: str) -> set[str]:
+    """Name the minority that breaks the rule far beyond all others, or has a small fraction of the
+    usual error, as when the sensor of the target is stuck.
+
+    While a fleet drifts, its first vehicles are far from the rest, but close to each other.
     """
-    middle = median_low(excess for excess, _ in excesses.values())
-    if not isfinite(middle):
-        return set()
-    deviation = median_low(abs(excess - middle) for excess, _ in excesses.values())
-    noise = median_low(noise for _, noise in excesses.values())
-    spread = OUTLIER_ERRORS * max(SIGMA_PER_DEVIATION * deviation, noise)
-    highest = max(0.0, middle + max(spread, OUTLIER_SHARE * max(1.0, 1 + middle)))
-    high = {node for node, (excess, _) in excesses.items() if excess > highest}
-    is_error = sign.startswith("<") and all((each.limit or 0) > 0 for each in windows.values())
-    lowest = (1 + middle) / OUTLIER_FACTOR - 1 if is_error else -inf
-    low = {node for node, (excess, _) in excesses.items() if -1 <= excess < min(lowest, middle)}
-    num_max = max(1, len(windows) // 5)
-    farthest = sorted(high | low, key=lambda node: excesses[node][0])
-    if len(farthest) <= num_max:
-        return set(farthest)
-    # While a fleet drifts, its first vehicles are far from the rest, and are not faulty. Only one
-    # that is far from them too remains an outlier.
-    level = OUTLIER_FACTOR_APART * (1 + excesses[farthest[-num_max - 1]][0])
-    return {node for node in farthest[-num_max:] if node in high and 1 + excesses[node][0] > level}
+    ratios = {node: ratio_of(contrast_of(each.new, each.old)) for node, each in pairs.items()}
+    ranked, most = sorted(ratios.values()), max(1, len(pairs) // VEHICLES_PER_OUTLIER)
+    lowest = ranked[most] / BROKEN_FACTOR if sign.startswith("<") else 0.0
+    highest = max(1.0, OUTLIER_FACTOR * ranked[-1 - most])
+    high = {node for node, each in ratios.items() if each > highest}
+    found = high | {node for node, each in ratios.items() if each < lowest}
+    return found if len(found) <= most else high

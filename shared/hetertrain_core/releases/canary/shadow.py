@@ -11,11 +11,18 @@ import struct
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import IntEnum
-from math import copysign, fsum, hypot, inf, isfinite, nan, sqrt
+from math import fsum, hypot, inf, isfinite, nan, sqrt
 from typing import Any, NamedTuple
 
 from pydantic import BaseModel, Field, model_validator
 
+from hetertrain_core.evaluation.difference import (
+    NOISE_ERRORS,
+    Pair,
+    contrast_of,
+    difference_of,
+    student,
+)
 from hetertrain_core.releases.canary.detections import COUNT_MAX, Detections
 from hetertrain_core.releases.canary.production_error import VALUE_MAX, is_too_undefined, to_float32
 from hetertrain_core.releases.release import Mean
@@ -25,8 +32,6 @@ MEMORY_SECONDS = 60.0
 half of it can come from one manoeuvre, however steady it looks."""
 BATCHES = 6
 """There are between this many batches and twice as many."""
-NOISE_ERRORS = 3.0
-"""A vehicle's own interval has this many standard errors, which are estimated from few batches."""
 NOISE_MIN = 0.001
 """As a share of the value. A steady difference of this size, as from rounding, harms nobody."""
 _WIRE, _COUNTS = struct.Struct("<4fI"), struct.Struct("<4f")
@@ -133,32 +138,23 @@ class Paired:
         return self.reference in (Reference.EARLIER_DRIVES, Reference.PHRASE)
 
     @property
+    def pair(self) -> Pair:
+        """The two means and their noise."""
+        return Pair(self.value, self.active, self.noise)
+
+    @property
     def contrast(self) -> float:
         """The symmetric difference of the two means; see ``contrast_of``."""
         return contrast_of(self.value, self.active)
 
     @property
     def side(self) -> int:
-        """1 if the new model's value is clearly higher, -1 if it is clearly lower, and else 0."""
-        difference, noise = self.value - self.active, max(self.noise, NOISE_MIN * abs(self.active))
+        """1 if the new value is clearly higher on the same inputs, -1 if it is lower, else 0."""
+        pair = self.pair._replace(noise=max(self.noise, NOISE_MIN * abs(self.active)))
         if self.counts and not (self.value or self.active):  # Only false alarms tell them apart.
             new, old = (each.mistakes for each in self.counts)
-            difference, noise = old - new, sqrt(2 * (old + new))
-        return int(copysign(1, difference)) if abs(difference) > NOISE_ERRORS * noise else 0
-
-
-def contrast_of(new: float, old: float) -> float:
-    """Return the difference of two values over the mean of their sizes, from -2 to 2.
-
-    It is close to the logarithm of their ratio, but is bounded, and is defined for zero and
-    negative values. Swapping the values changes only its sign, so its mean favours neither model.
-    """
-    return 2 * (new - old) / (abs(new) + abs(old)) if new != old else 0.0
-
-
-def student(freedom: int) -> float:
-    """Return the 97.5 % quantile of Student's t to within 2 %, by a series in 1 / ``freedom``."""
-    return fsum(term / freedom**power for power, term in enumerate((1.96, 2.37, 2.82, 2.56, 3.0)))
+            pair = Pair(old, new, sqrt(2 * (old + new)))
+        return difference_of([pair]).side if self.reference is Reference.SAME_INPUTS else 0
 
 
 @dataclass(slots=True)
@@ -256,7 +252,7 @@ class Pairs(BaseModel):
         if freedom < 1 or 2 * self.seconds < memory_seconds:
             return max(abs(own.value), sqrt(own.squares / own.num))
         # A hard drive raises both errors, and with them their difference, but not their ratio.
-        slope = min(max(contrast_of(old + own.value, old), -1), 1) / 2
+        slope = min(max(contrast_of(old + own.value, old), -1), 1) / 2 if old else 0.0
         residuals = [b.new - b.old - slope * (abs(b.new) + abs(b.old)) for b in self.batches]
         mean = fsum(residuals) / (num := sum(each.num for each in self.batches))
         centred = (r - mean * b.num for r, b in zip(residuals, self.batches, strict=True))

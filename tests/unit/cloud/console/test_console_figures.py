@@ -5,7 +5,7 @@ import json
 import pytest
 
 from hetertrain_cloud.client.parsing import parse
-from hetertrain_cloud.console.cards import evaluations
+from hetertrain_cloud.console.cards import contest, evaluations
 from hetertrain_cloud.console.screens import compare, job, jobs, releases
 from hetertrain_cloud.control.findings.diagnosis import explain
 from hetertrain_cloud.control.queries.evaluation_view import evaluation_shown
@@ -105,12 +105,52 @@ def test_the_direction_decides_the_best_job_and_the_worst_node(direction, first,
     low = JOB | {"headline": {"name": "wh", "direction": direction}}
     high = low | {"name": "high", "best_metrics": {"wh": 20.0}, "best_evaluation": None}
     assert (
-        compare.best_rows(parse(list[JobShown], [high, low, low | {"headline": None}]), {})[0][
+        compare.best_rows(parse(list[JobShown], [high, low, low | {"headline": None}]), {}, {})[0][
             "key"
         ]
         == first
     )
     assert job.node_rows(parse(JobShown, low))[0]["range"] == spread
+
+
+def evaluated(name, errors, source="nodes", examples=200):
+    """Return a job whose best version has these errors by node, and the nodes' rows."""
+    results = [
+        Result(node=node, metrics={"wh": error}, examples=examples, is_held_out=True)
+        for node, error in errors.items()
+    ]
+    record = EvaluationRecord(version=4, source=source, digest="", summary=summarise(results))
+    best = {
+        "best_metrics": record.summary.metrics,
+        "best_evaluation": evaluation_shown(record).model_dump(),
+    }
+    rows = [
+        ResultShown(node=r.node, metrics=r.metrics, examples=examples, problem="") for r in results
+    ]
+    return parse(JobShown, JOB | {"name": name} | best), rows
+
+
+CARS, HALVED = {"a": 1.0, "b": 2.0, "c": 30.0}, {"a": 0.5, "b": 1.0, "c": 15.0}
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "result"),
+    [
+        ((HALVED,), (CARS,), contest.WORSE),
+        (({"": 1.0}, "cloud"), ({"": 2.0}, "cloud"), contest.WORSE),
+        ((CARS | {"a": 0.9},), (CARS,), contest.UNCLEAR),
+        ((CARS | {"c": 3.0},), (CARS,), contest.UNCLEAR),
+        (({"a": 1.0, "b": 2.0},), (CARS,), contest.OTHER_DATA),
+        (({"x": 0.1, "y": 0.1, "z": 0.1},), (CARS,), contest.OTHER_DATA),
+        ((HALVED, "nodes", 100), (CARS,), contest.OTHER_DATA),
+        (({"": 1.0}, "cloud"), (CARS,), contest.OTHER_DATA),
+    ],
+)
+def test_a_job_wins_only_clearly_and_on_the_same_vehicles(first, second, result):
+    (one, ours), (other, theirs) = evaluated("one", *first), evaluated("other", *second)
+    rows = compare.best_rows([other, one], {}, {"one": ours, "other": theirs})
+    assert [row["key"] for row in rows] == ["one", "other"]
+    assert (rows[0]["result"] is not None, rows[1]["result"]) == (result is contest.WORSE, result)
 
 
 def test_warnings_problems_and_absent_nodes_are_named():

@@ -157,9 +157,8 @@ def on_nodes(version: int, values: Mapping[str, float | None]) -> Point:
         version,
         sum(finite) / len(finite),
         nodes=len(finite),
-        span=(min(finite), max(finite)),
         panel=frozenset(values),
-        by_node={node: (value, 100) for node, value in values.items()},
+        by_node=values,
     )
 
 
@@ -176,15 +175,17 @@ def test_other_nodes_with_harder_data_are_no_divergence(are_kept: bool) -> None:
     joined = {"a": 0.1, "b": 0.2, "c": 3.0, "d": 40.0}
     assert rounds(joined, joined, are_kept=are_kept) is None
     assert rounds({"c": 3.1}, {"c": 2.9, "d": 40.0}, are_kept=are_kept) is None
-    assert rounds({"a": 7.0, "c": 20.0}, {"b": 8.0, "d": 90.0}, are_kept=are_kept) is not None
+    found = rounds({"a": 7.0, "c": 20.0}, {"b": 8.0, "d": 90.0}, are_kept=are_kept)
+    assert (found is not None) == are_kept, "without their results, other nodes prove nothing"
 
 
 @pytest.mark.parametrize(("factor", "diverges"), [(1.0, False), (5.0, True)])
-def test_a_large_changing_fleet_is_judged_without_its_results(
+def test_a_large_changing_fleet_is_judged_by_the_best_version_on_the_same_nodes(
     factor: float, diverges: bool
 ) -> None:
     def point(version: int, times: float, nodes: range) -> Point:
-        return replace(on_nodes(version, {f"n{n}": times * n for n in nodes}), by_node={})
+        found = on_nodes(version, {f"n{n}": times * n for n in nodes})
+        return replace(found, by_node={}, rival=found.value / times if version else None)
 
     points = [point(0, 9, range(1, 20)), point(1, 1, range(1, 20))]
     points += [point(2, factor, range(1, 60)), point(3, factor, range(2, 50))]

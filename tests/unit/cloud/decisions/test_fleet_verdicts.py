@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hetertrain_cloud.control.releases.rollout.assigned_releases import assigned_releases
 from hetertrain_cloud.control.releases.rollout.rollout import (
     KEPT,
     fill_stage,
@@ -30,11 +31,14 @@ DIGEST = "1" * 64
 NAN = {"state": "taken_back", "is_good": False, "why": "mae was NaN or infinite in 3 of 3 reports"}
 
 
+DEFAULT = {"watch": "mae <= 1.4 * current for 2h", "has_default_rule": True}
+
+
 class Fleet:
-    def __init__(self, size, watch="mae <= 1.05 * current for 2h", shares=(1.0,)):
+    def __init__(self, size, watch="mae <= 1.05 * current for 2h", shares=(1.0,), **more):
         self.labels, self.records = {f"car-{index}": {} for index in range(size)}, {}
         names = {"name": "m-2", "job": "m", "digest": DIGEST, "frame": b"m", "labels": {}}
-        rollout = Rollout(**names, shares=shares, vehicles_min=1, watch=watch)
+        rollout = Rollout(**names, shares=shares, vehicles_min=1, watch=watch, **more)
         self.rollout = fill_stage(rollout, self.labels)
 
     def add(self, num, *heartbeats):
@@ -264,3 +268,64 @@ def test_a_pass_whose_comparison_is_not_finite_ends_no_stage(num_undefined):
 def test_a_failed_shadow_does_not_hide_its_canary_period(ratio, state):
     shadow = {"state": "shadow", "recent": Paired(float("nan"), 1, 0, 9000, 30).to_bytes()}
     assert Fleet(5).add(5, shadow, *unpaired(ratio)).step() == state
+
+
+@pytest.mark.parametrize("is_default", [True, False])
+@pytest.mark.parametrize(
+    ("new", "old", "state"),
+    [
+        ((0, 0), (0, 0), "rolling_out"),
+        ((1, 0), (1, 0), "rolling_out"),
+        ((2, 2), (3, 1), "rolling_out"),
+        ((80, 40), (80, 40), "complete"),
+        ((60, 80), (80, 40), "taken_back"),
+    ],
+)
+def test_a_detector_completes_only_once_its_counts_exclude_twice_the_error(
+    new, old, state, is_default
+):
+    fleet = Fleet(3, "f1 >= 0.9 * current for 2h", has_default_rule=is_default)
+    assert fleet.add(3, counted(new, old)).step() == state
+
+
+@pytest.mark.parametrize(("noise", "state"), [(0.6, "rolling_out"), (0.06, "complete")])
+def test_noisy_errors_do_not_pass_because_their_time_is_over(noise, state):
+    assert Fleet(3, **DEFAULT).add(3, paired(1.2 if noise > 0.5 else 1, 6, noise)).step() == state
+
+
+def test_too_little_evidence_holds_up_only_the_last_stage():
+    fleet = Fleet(6, shares=(0.5, 1.0), **DEFAULT).add(3, paired(1, 6, noise=0.9))
+    assert (fleet.step(), fleet.rollout.stage) == ("rolling_out", 1)
+    assert fleet.add(3, paired(1, 6, noise=0.9)).step() == "rolling_out"
+
+
+@pytest.mark.parametrize(
+    ("third", "state"),
+    [
+        (None, "rolling_out"),
+        ({"why": "3 of 20 reports of mae"}, "rolling_out"),
+        (paired(2, 0.5), "rolling_out"),
+        (paired(2, 6) | NAN | {"why": "mae is 2, asked for is <= 1.4"}, "rolling_out"),
+        (paired(1, 0.5), "complete"),
+        ({"is_good": True, "why": UNCHECKED}, "complete"),
+        ({"state": "undisclosed"}, "complete"),
+    ],
+)
+def test_two_sensors_that_may_be_broken_complete_no_release_for_three_cars(third, state):
+    fleet = Fleet(3, **DEFAULT).add(2, paired(1, 6))
+    assert (fleet.add(1, third) if third else fleet).step() == state
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_a_fleet_of_one_or_two_completes_by_its_own_evidence(size):
+    assert Fleet(size, **DEFAULT).add(size, paired(1, 6)).step() == "complete"
+
+
+@pytest.mark.parametrize(
+    ("hours", "noise", "is_asked"), [(6, 0.9, True), (2, 0.9, False), (6, 0.02, False)]
+)
+def test_a_vehicle_is_asked_to_go_on_only_if_it_has_stopped_too_soon(hours, noise, is_asked):
+    fleet = Fleet(3, **DEFAULT).add(3, paired(1, hours, noise))
+    fleet.step()
+    order = assigned_releases("car-0", {}, [fleet.rollout], {DIGEST: fleet.records["car-0"]})
+    assert order.unproven == [fleet.rollout] * is_asked

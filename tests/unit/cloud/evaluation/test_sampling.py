@@ -249,6 +249,6 @@ def test_outliers_that_outnumber_the_sample_still_differ():
 
 
 def test_one_watched_car_does_not_hide_the_divergence_of_samples():
-    same = {"nodes": 64, "by_node": {BROKEN: (100.0, 1)}, "rival": 1.0, "is_sample": True}
+    same = {"nodes": 64, "by_node": {BROKEN: 100.0}, "rival": 1.0, "is_sample": True}
     points = [Point(n, value, panel=n, **same) for n, value in enumerate((1.0, 9.0, 9.0, 9.0))]
     assert find_divergence(MAE, points, in_a_row=3)

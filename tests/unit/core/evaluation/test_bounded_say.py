@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from hetertrain import metrics
-from hetertrain_core.evaluation.evaluation import Headline, Result, is_better, summarise
+from hetertrain_core.evaluation.comparison import is_better
+from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
 
 MAE = Headline("mae", "min")
 

@@ -62,10 +62,10 @@ def test_drift_is_a_clearly_higher_error_on_more_than_one_node(now, is_drift):
 @pytest.mark.parametrize(
     ("new", "verdict", "basis"),
     [
-        ((0.1, 0.7, 0.9, 1.5), "20% better", "on the median vehicle (worse on 1 of 4)"),
+        ((0.1, 0.7, 0.9, 1.5), "20.6% better", "on the median vehicle (worse on 1 of 4)"),
         (
             (0.1, 0.5, 1, 1, nan),
-            "11.1% better",
+            "13.8% better",
             "as a trimmed mean of the vehicles' gains (worse on 1 of 5)",
         ),
         ((5, 5, 5), "at least 100% worse", "on the median vehicle (worse on 3 of 3)"),

@@ -13,12 +13,12 @@ from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, ROSTER_SECONDS, Ro
 from hetertrain_cloud.store.history import LADDER, JobHistory, open_store
 from hetertrain_cloud.store.records.headline_record import NotedHeadline
 from hetertrain_core.base.errors import TaskError
+from hetertrain_core.evaluation.comparison import is_better
 from hetertrain_core.evaluation.evaluation import (
     Headline,
     Result,
     check_direction,
     choose_headline,
-    is_better,
     summarise,
 )
 from hetertrain_core.evaluation.messages import Blob, Candidate, EvaluationReport
@@ -99,6 +99,11 @@ def test_a_direction_is_known_or_must_be_declared(name, value, direction):
 def test_versions_are_compared_on_the_nodes_that_evaluated_both():
     assert is_better(MAE, errors(easy=0.9, hard=8.0), errors(easy=1.0))
     assert not is_better(MAE, errors(easy=1.1), errors(easy=1.0, hard=9.0))
+
+
+def test_results_from_other_nodes_replace_only_an_untrained_model():
+    assert not is_better(MAE, errors(easy=0.1), errors(hard=9.0))
+    assert is_better(MAE, errors(hard=9.0), errors(easy=1.0), is_untrained=True)
 
 
 def test_a_model_never_wins_by_failing():

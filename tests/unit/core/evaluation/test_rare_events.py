@@ -11,8 +11,8 @@ from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.jobs.groups import check_worst
 from hetertrain_cloud.decisions.divergence import FleetScore, Point, find_divergence
 from hetertrain_cloud.text.comparison_text import verdict_text
-from hetertrain_core.evaluation.comparison import gain_over
-from hetertrain_core.evaluation.evaluation import Headline, Result, is_better, summarise
+from hetertrain_core.evaluation.comparison import gain_over, is_better
+from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
 from hetertrain_core.evaluation.outliers import compare, error_ratio
 
 pytestmark = pytest.mark.filterwarnings("error")
@@ -114,7 +114,7 @@ def test_false_alarms_are_harm_and_divergence():
         return FleetScore.from_figure(summarise(results.values()).figures["m"]).value
 
     def point(version, results):
-        own = {n: (v, 1000) for n, r in results.items() if (v := r.value("m")) is not None}
+        own = {n: v for n, r in results.items() if (v := r.value("m")) is not None}
         known = {"nodes": 10, "by_node": own, "is_pooled": True, "rival": score(good)}
         return Point(version, score(results), **known)
 

@@ -11,7 +11,8 @@ from hetertrain._inference.scoring.error_reports import ReportSubject
 from hetertrain._inference.scoring.scorer import Scorer
 from hetertrain._inference.scoring.scoring import combined
 from hetertrain_core.base.errors import TrainError
-from hetertrain_core.evaluation.evaluation import Headline, Result, is_better, summarise
+from hetertrain_core.evaluation.comparison import is_better
+from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
 from hetertrain_core.evaluation.messages import checked
 from hetertrain_core.learning.metrics import Reading, check_metrics
 

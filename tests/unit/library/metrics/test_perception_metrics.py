@@ -13,12 +13,11 @@ from sklearn import metrics as reference
 from hetertrain import metrics
 from hetertrain._inference.scoring.scoring import combined
 from hetertrain_core.base.errors import TrainError
-from hetertrain_core.evaluation.comparison import gain_over
+from hetertrain_core.evaluation.comparison import gain_over, is_better
 from hetertrain_core.evaluation.evaluation import (
     Headline,
     Result,
     choose_headline,
-    is_better,
     summarise,
 )
 from hetertrain_core.evaluation.messages import StatisticsWanted, checked

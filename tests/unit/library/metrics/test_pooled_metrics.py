@@ -14,7 +14,8 @@ from sklearn import metrics as reference
 from hetertrain import metrics
 from hetertrain._task import evaluate
 from hetertrain_core.base.errors import FrameError, TrainError
-from hetertrain_core.evaluation.evaluation import Headline, Result, is_better, summarise
+from hetertrain_core.evaluation.comparison import is_better
+from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
 from hetertrain_core.evaluation.messages import (
     EvaluationReport,
     PooledReport,

@@ -5,6 +5,7 @@ import pytest
 from hetertrain._inference.released import find_release
 from hetertrain_core.releases.canary.production_error import NO_WINDOW
 from hetertrain_core.releases.canary.shadow import Paired, Reference
+from hetertrain_core.releases.messages import Alternatives
 from tests.support.nodes.car import Car
 from tests.support.nodes.releases import as_shadow, make_release, whole_number
 
@@ -52,6 +53,19 @@ def test_a_better_model_survives_the_cold_and_a_power_cut_and_then_runs_alone(tm
     assert (state.is_good, sent(state).value, sent(state).is_open) == (True, 9, True)
     state = car.steps(25, 9.0, 10.0)
     assert (state.is_good, sent(state).is_open) == (True, False)
+    assert find_release(car.folder).shadow() is None
+
+
+def test_pairs_go_on_while_the_cloud_lacks_evidence_even_after_a_power_cut(tmp_path):
+    car = Canary(tmp_path).activate()
+    ended = sent(car.steps(38, 1.0, 1.0))
+    assert find_release(car.folder).shadow() is None
+    car.order(car.second, Alternatives(unproven=(car.new,)))
+    car.look()
+    car.start()
+    assert sent(car.steps(10, 1.0, 1.0)).pairs > ended.pairs
+    car.order(car.second)
+    car.look()
     assert find_release(car.folder).shadow() is None
 
 

@@ -10,9 +10,8 @@ Held-out data changes, so the evidence depends on when the two models were measu
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from sqlalchemy import select
@@ -21,14 +20,23 @@ from hetertrain_cloud.control.db.tables import Job, Node, Release
 from hetertrain_cloud.control.jobs.groups import VALUES_MAX
 from hetertrain_cloud.control.queries.job_results import JobResults, PrivateRecord
 from hetertrain_cloud.control.releases.create.lineage import line_of
+from hetertrain_cloud.control.releases.production_error import by_label
 from hetertrain_cloud.control.releases.released_versions import in_use, releases_of, stands_for
 from hetertrain_cloud.control.releases.releases import NewRelease, labels_for
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.decisions.divergence import FleetScore
 from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.store.records.comparison_record import Compared, read_comparison
-from hetertrain_core.evaluation.comparison import EXAMPLES_TOLERANCE, has_same_data
-from hetertrain_core.evaluation.deficit import TOLERANCE, Deficits, deficit_between, deficits_of
+from hetertrain_core.evaluation.comparison import (
+    EXAMPLES_TOLERANCE,
+    Gain,
+    compare_figures,
+    compare_results,
+    gain_over,
+    has_same_data,
+    sound_nodes,
+)
+from hetertrain_core.evaluation.difference import TOLERANCE, Difference
 from hetertrain_core.evaluation.evaluation import Headline, Result
 
 Data = Literal["same", "alike", "later"]
@@ -44,8 +52,16 @@ class HeldOutContest:
 
     release: Release
     data: Data = "same"
-    deficits: Deficits | None = None
-    """None: the two have no comparable results."""
+    fleet: Difference | None = None
+    """It is None if the two have no comparable results."""
+    groups: Mapping[str, Difference] = field(default_factory=dict)
+    """By label. A single vehicle is no group, because it may have a broken sensor."""
+    gain: Gain | None = None
+    """The version's gain in one round, if these vehicles' own results of it are stored."""
+    gain_apart: Gain | None = None
+    """Its gain over another job's release, if the same nodes had as many examples for both."""
+    takes_part: bool = True
+    """Whether any of these vehicles evaluates the job's versions."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,9 +84,14 @@ class _Measured:
 
 
 def contests(
-    stores: Stores, job: Job, headline: Headline, wanted: NewRelease, version: int, digest: str
+    stores: Stores,
+    job: Job,
+    headline: Headline,
+    wanted: NewRelease,
+    version: int,
+    digest: str | None = None,
 ) -> Iterator[HeldOutContest]:
-    """Compare a version with each release in use that has other weights, and that it replaces."""
+    """Compare a version with each release in use that it replaces, unless that has its ``digest``."""
     history = JobResults(stores, job)
     with stores.database.read() as transaction:
         labels = labels_for(transaction, wanted)
@@ -96,17 +117,21 @@ def contests(
             continue  # Models with other inputs or outputs solve another problem.
         # A fleet's figure says nothing about a part of that fleet.
         is_whole = (labels | release.labels).items() <= job.specification["eligible_labels"].items()
-        found = None
-        if new is not None:
-            pair = _Pairing(release, headline, nodes, is_whole)
-            old = _of_release(stores, owner, headline, release)
-            if is_own and old:
-                found = pair.in_one_round(new, old, release.version)
-            elif is_copy and (copy := _stored(history, headline, 0)):
-                found = pair.in_one_round(new, copy, 0)
-            if old and not found:
-                found = pair.apart(new, old)
-        yield found or HeldOutContest(release)
+        pair, found = _Pairing(release, headline, nodes, is_whole), None
+        old = _of_release(stores, owner, headline, release)
+        if new and is_own and old:
+            found = pair.in_one_round(new, old, release.version)
+        elif new and is_copy and (copy := _stored(history, headline, 0)):
+            found = pair.in_one_round(new, copy, 0)
+        if new and old:
+            found = found or pair.apart(new, old)
+        yield replace(
+            found or HeldOutContest(release),
+            gain_apart=pair.gain_apart(new, old) if new and old and not is_own else None,
+            takes_part=not nodes.keys().isdisjoint(
+                [*history.roster(), *(new.results if new else ())]
+            ),
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,12 +179,24 @@ class _Pairing:
         is_earlier = new.at < old.at
         if is_earlier and (found := self._on_nodes("later", new, old, {n for n, *_ in pairs})):
             return found
-        is_alike = is_steady and not pairs and new.nodes == old.nodes
+        if new.results and old.results:
+            return None  # Other vehicles have other data, so their figures rank no models.
+        is_alike = is_steady and new.nodes == old.nodes
         is_alike &= abs(new.examples - old.examples) <= EXAMPLES_TOLERANCE * old.examples
         if not ((is_alike or is_earlier) and new.values and old.values):
             return None
         ours, theirs = (sorted(each.values, key=self.headline.score) for each in (new, old))
         return self._of_values("alike" if is_alike else "later", new, ours[-1], theirs[0])
+
+    def gain_apart(self, new: _Measured, old: _Measured) -> Gain | None:
+        """Return the gain of two models that the cloud, or the same vehicles, have measured."""
+        if (new.source, new.examples) != (old.source, old.examples):
+            return None
+        ours, theirs = new.results, old.results
+        if new.source == "cloud" and new.values and old.values:
+            figures = ({self.headline.name: each.values[-1]} for each in (new, old))
+            ours, theirs = ({"": Result(node="", metrics=each)} for each in figures)
+        return gain_over(self.headline, ours, theirs) if ours.keys() == theirs.keys() else None
 
     def _pairs(self, new: _Measured, old: _Measured) -> Iterator[tuple[str, Result, Result]]:
         for node in self.nodes.keys() & new.results.keys() & old.results.keys():
@@ -172,15 +209,18 @@ class _Pairing:
         # Two samples of a large fleet have few nodes in common, which are enough.
         if len(nodes) < min(3, *answered):
             return None
-        by_label: defaultdict[str, dict[str, set[str]]] = defaultdict(dict)
-        for node in nodes:
-            for key, value in self.nodes[node].items():
-                by_label[key].setdefault(f"{key}={value}", set()).add(node)
-        kept = (each for each in by_label.values() if len(each) <= VALUES_MAX)
-        groups = {label: names for each in kept for label, names in each.items()}
         ours, theirs = ({node: each.results[node] for node in nodes} for each in (new, old))
-        found = deficits_of(self.headline, ours, theirs, groups)
-        return HeldOutContest(self.release, data, found) if found else None
+
+        def among(names: Iterable[str]) -> Difference:
+            return compare_results(self.headline, {n: ours[n] for n in names}, theirs).difference()
+
+        sound = sound_nodes(self.headline, ours, theirs)
+        if (fleet := among(sound)).old is None and not fleet.failing:
+            return None
+        labels = by_label({node: node for node in sound}, self.nodes, len(sound) * VALUES_MAX)
+        groups = {label: among(own) for label, own in labels.items() if 1 < len(own) < len(sound)}
+        gain = gain_over(self.headline, ours, theirs) if data == "same" else None
+        return HeldOutContest(self.release, data, fleet, groups, gain)
 
     def _of_values(
         self, data: Data, new: _Measured, ours: float, theirs: float
@@ -188,8 +228,8 @@ class _Pairing:
         if not self.is_whole and new.source != "cloud":
             return None
         nodes = 0 if new.source == "cloud" else max(new.nodes, 1)
-        found = deficit_between(self.headline, ours, theirs, examples=new.examples, nodes=nodes)
-        return HeldOutContest(self.release, data, Deficits(found))
+        found = compare_figures(self.headline, ours, theirs, new.examples, nodes).difference()
+        return HeldOutContest(self.release, data, found)
 
 
 def _of_release(

@@ -2,7 +2,7 @@
 
 This is ``release create --if-better``. It reads the comparison that the job's aggregator has
 stored, so asking costs the vehicles nothing. Another job's release takes part in that comparison
-only as the version 0 of a job that began from it. Otherwise its signed figure has to do.
+only as the version 0 of a job that began from it. Otherwise its own job's results have to do.
 """
 
 from __future__ import annotations
@@ -11,13 +11,12 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 
-from sqlalchemy import select
-
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, time_text
-from hetertrain_cloud.control.db.tables import Job, Node, Release
+from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.queries.job_results import JobResults
 from hetertrain_cloud.control.releases import releases as rules
 from hetertrain_cloud.control.releases.create.evidence import ReleaseEvidence
+from hetertrain_cloud.control.releases.create.held_out import HeldOutContest, contests
 from hetertrain_cloud.control.releases.create.lineage import line_of
 from hetertrain_cloud.control.releases.released_versions import in_use, releases_of, stands_for
 from hetertrain_cloud.control.stores import Stores
@@ -25,12 +24,11 @@ from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.store.records.code_record import code_at, is_untrained
 from hetertrain_cloud.store.records.comparison_record import (
     STALE_SECONDS,
-    Compared,
     read_comparison,
 )
 from hetertrain_cloud.text.comparison_text import percent, verdict_text
-from hetertrain_core.evaluation.comparison import Gain, gain_between, gain_over
-from hetertrain_core.evaluation.evaluation import Headline, Result
+from hetertrain_core.evaluation.comparison import Gain
+from hetertrain_core.evaluation.evaluation import Headline
 
 TAKE_BACKS_MAX = 2
 """After so many in a row, the comparison evidently misses what is wrong with the job's models."""
@@ -78,15 +76,16 @@ def check_better(
     headline = _measured_headline(history, version, evidence)
     if not others:
         return f"version {version} replaces no other released model"
+    compared = {c.release.name: c for c in contests(stores, job, headline, wanted, version)}
     found = []
     for release in others:
-        compare = partial(_gain, stores, job, history, headline, version, release, labels)
+        contest = compared.get(release.name, HeldOutContest(release))
+        compare = partial(_gain, stores, job, history, version, contest, has_labels=bool(labels))
         if release in releases:
-            other = f"{release.name} (version {release.version})"
-            gain = compare(release.version)
+            gain, other = compare(release.version), f"{release.name} (version {release.version})"
             verdict = verdict_text(headline.name, gain, other)
         else:
-            gain, verdict = _against_other_job(job, headline, evidence, release, compare)
+            gain, verdict = _against_other_job(job, headline.name, contest, compare)
         text = f"version {version} {verdict}"
         if release.origin.export_caveat or release.origin.unverified:
             text += f" (by the model of {release.name} before its export, not by its file)"
@@ -98,33 +97,16 @@ def check_better(
 
 
 def _against_other_job(
-    job: Job,
-    headline: Headline,
-    evidence: ReleaseEvidence,
-    release: Release,
-    compare: Callable[[int], Gain],
+    job: Job, name: str, contest: HeldOutContest, compare: Callable[[int], Gain]
 ) -> tuple[Gain, str]:
     """Return the gain over another job's release, and its text.
 
     Of two ways to compare, the less favourable counts: changed code may make other use of version
-    0's weights than the release does, and the data may have changed since the release's figure.
+    0's weights than the release does, and the data may have changed since the release's results.
     """
-    name, found = headline.name, list[tuple[Gain, str]]()
-    signed, record = release.origin.evaluation, evidence.record
-    old = signed.figures.get(name) if signed else None
-    if signed and old and record and name in release.origin.metrics and not old.private:
-        new = record.summary.figures[name]
-        basis = signed.source, old.nodes, old.examples
-        if basis == (record.source, new.nodes, new.examples) and not job.specification.get(
-            "privacy"
-        ):
-            gains = [gain_between(headline, new.mean, old.mean)]
-            # A gain must not come from one node that dominates either figure.
-            before = old.mean if old.mean_without is None else old.mean_without
-            gains.append(gain_between(headline, record.summary.undominated[name], before))
-            gain = min(gains, key=lambda each: each.share)
-            basis_text = f"by that release's own metric ({old.basis})"
-            found.append((gain, verdict_text(name, gain, release.name, basis_text)))
+    release, found = contest.release, list[tuple[Gain, str]]()
+    if contest.gain_apart and name in release.origin.metrics:
+        found.append((contest.gain_apart, verdict_text(name, contest.gain_apart, release.name)))
     if stands_for(job, release):
         try:
             gain = compare(0)
@@ -180,15 +162,17 @@ def _gain(
     stores: Stores,
     job: Job,
     history: JobResults,
-    headline: Headline,
     version: int,
-    release: Release,
-    labels: Mapping[str, str],
+    contest: HeldOutContest,
     rival: int,
+    *,
+    has_labels: bool,
 ) -> Gain:
-    """Return the best version's gain over a release, on the vehicles with these labels. ``rival``
-    is the version of this job that has the release's weights.
+    """Return the best version's gain over a release, on the new release's vehicles.
+
+    ``rival`` is the version of this job that has the release's weights.
     """
+    release = contest.release
     pair = f"version {version} and {release.name} (version {release.version})"
     if rival < code_at(history).first_version:
         text = f"{pair} have different code, so one task cannot evaluate both. {BY_HAND}"
@@ -209,13 +193,8 @@ def _gain(
     if (age := now - comparison.at) > STALE_SECONDS:
         at = time_text(datetime.fromtimestamp(comparison.at, UTC))
         raise _not_compared(job, pair, age, f" since {at}")
-    gain = theirs.gain
-    if labels and ours.request:
-        new, old = _results_with_labels(stores, history, (ours, theirs), labels)
-        if new is None or old is None:
-            raise _not_compared(job, pair, age, " on these vehicles in the newest round")
-        # Vehicles that do not train have no results, so the whole fleet speaks for them.
-        gain = gain_over(headline, new, old) if new else gain
+    # Vehicles that do not train have no results, so the whole fleet speaks for them.
+    gain = contest.gain if has_labels and ours.request and contest.takes_part else theirs.gain
     if gain is None:
         raise _not_compared(job, pair, waited_seconds, " by enough nodes")
     return gain
@@ -236,25 +215,3 @@ def _not_compared(job: Job, pair: str, waited_seconds: float, qualifier: str = "
     if waited_seconds > STALE_SECONDS:
         return conflict("not_compared", f"{text}: see hetertrain job status {job.name}")
     return conflict("comparison_pending", f"{text}; the job's next evaluation will do that")
-
-
-def _results_with_labels(
-    stores: Stores, history: JobResults, models: Sequence[Compared], labels: Mapping[str, str]
-) -> list[dict[str, Result] | None]:
-    """Return each model's results on the nodes with these labels; None: a later round has begun to
-    replace them, or the round's sample has missed all that take part.
-    """
-    with stores.database.read() as transaction:
-        rows = transaction.execute(select(Node.name, Node.labels).where(Node.state == "active"))
-        names = {name for name, own in rows if labels.items() <= own.items()}
-    is_sample = False
-    for record in history.evaluations((each.version for each in models), "nodes").values():
-        names -= set(record.left_out)
-        is_sample |= record.summary.sample is not None
-    found: list[dict[str, Result] | None] = []
-    for model in models:
-        results = {each.node: each for each in history.results(model.version) if each.node in names}
-        is_replaced = any((each.request or 0) > model.request for each in results.values())
-        is_missed = is_sample and not results and not names.isdisjoint(history.roster())
-        found.append(None if is_replaced or is_missed else results)
-    return found

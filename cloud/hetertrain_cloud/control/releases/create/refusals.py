@@ -26,15 +26,15 @@ from hetertrain_cloud.text import release_text
 from hetertrain_cloud.text.figure_text import number
 from hetertrain_core.base.acceptance import Finding
 from hetertrain_core.base.text import first_of, many
-from hetertrain_core.evaluation.deficit import (
+from hetertrain_core.evaluation.difference import (
     BROKEN_FACTOR,
     GROUP_TOLERANCE,
     TOLERANCE,
-    Deficit,
-    errors_needed,
+    Difference,
+    contrast_of,
+    ratio_of,
 )
 from hetertrain_core.evaluation.evaluation import DOMINANCE_NODES_MIN, Headline
-from hetertrain_core.releases.canary.shadow import contrast_of
 
 GROUPS_SHOWN = 5
 BROKEN_MAX = 2
@@ -44,7 +44,6 @@ _DATA: dict[Data, str] = {
     "alike": "on held-out data of the same size",
     "later": "on earlier held-out data than the release's",
 }
-_ERRORS_PER_INTERVAL = 1.96
 
 
 def of_rules(headline: Headline | None, *, watch: str = "", worst: str | None) -> list[Finding]:
@@ -71,7 +70,7 @@ def of_version(
         compared = list(contests(stores, job, headline, wanted, version, digest))
         found += _of_contests(headline.name, version, compared)
         if (
-            names := [each.release.name for each in compared if not each.deficits]
+            names := [each.release.name for each in compared if not each.fleet]
         ) and not wanted.shadow:
             doubts.append(
                 f"version {version} and {', '.join(names)} have no comparable held-out results, "
@@ -131,13 +130,14 @@ def _of_contests(
     for each in compared:
         other = f"{each.release.name} (version {each.release.version})"
         worse, data = f"version {version} is clearly worse than {other}", _DATA[each.data]
-        if (found := each.deficits) is None:
-            continue
-        if found.is_worse(TOLERANCES[each.data]):
+        tolerance = TOLERANCES[each.data]
+        ranked = sorted(each.groups.items(), key=lambda pair: (-pair[1].contrast, pair[0]))
+        limit = max(GROUP_TOLERANCE, tolerance), len(ranked)
+        if each.fleet and each.fleet.is_worse(tolerance):
             remedy = "Release a better version, or compare the two in vehicles with --shadow"
-            finding = f"{worse} {data}: its {metric} is {_figures(found.fleet)}"
+            finding = f"{worse} {data}: its {metric} is {_figures(each.fleet)}"
             yield Finding("version_worse", finding, remedy)
-        elif groups := found.worse_groups(TOLERANCES[each.data]):
+        elif groups := {label: own for label, own in ranked if own.is_worse(*limit)}:
             where = many(len(groups), "group")
             named = [f"{_figures(own)} where {label}" for label, own in groups.items()]
             finding = f"{worse} in {where}, {data}: its {metric} is {first_of(named, GROUPS_SHOWN)}"
@@ -145,10 +145,11 @@ def _of_contests(
             yield Finding("group_worse", finding, remedy)
 
 
-def _figures(found: Deficit) -> str:
-    value = "not finite" if found.new is None else number(found.new)
-    where = f" on {many(found.nodes, 'vehicle')}" * bool(found.nodes)
-    return f"{value} against {number(found.old)}{where}"
+def _figures(found: Difference) -> str:
+    num = found.vehicles + found.failing
+    if found.failing > found.vehicles:
+        return f"not finite on {found.failing:,} of {many(num, 'vehicle')}"
+    return f"{number(found.new)} against {number(found.old)}" + f" on {num:,} vehicles" * (num > 1)
 
 
 def of_promotion(name: str, origin: Origin, shadow: ShadowStatus | None) -> list[Finding]:
@@ -203,9 +204,8 @@ def _is_worse(shadow: ShadowStatus, group: DifferenceShown) -> bool:
     if is_apart and group.vehicles <= 2 * BROKEN_MAX:
         return False  # The active model is far off too, as with broken sensors.
     low, high = (contrast_of(end, 1.0) for end in group.interval)
-    noise = (high - low) / 2 / _ERRORS_PER_INTERVAL
-    excess = abs(low + high) / 2 - errors_needed(len(shadow.groups)) * noise
-    return excess > _tolerance(shadow, GROUP_TOLERANCE)
+    found = Difference(contrast=abs(low + high) / 2, radius=(high - low) / 2)
+    return found.is_worse(ratio_of(_tolerance(shadow, GROUP_TOLERANCE)), len(shadow.groups))
 
 
 def _is_vindicated(shadow: ShadowStatus) -> bool:

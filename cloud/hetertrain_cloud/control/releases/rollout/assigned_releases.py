@@ -34,6 +34,8 @@ class AssignedReleases:
     """For an application that cannot run the offer, one release of each other interface."""
     held: list[Rollout] = field(default_factory=list)
     retries: list[Rollout] = field(default_factory=list)
+    unproven: list[Rollout] = field(default_factory=list)
+    """The offers whose last stage needs more of the vehicle's comparison."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +83,7 @@ def assigned_releases(
         record = records.get(offer.digest)
         if _is_on_trial(offer) and (record is None or record.is_good is None):
             order.shadows.pop(job, None)  # It would displace the canary period's second model.
+        order.unproven += [offer] * needs_more(offer, record)
     return order
 
 
@@ -165,6 +168,14 @@ def _is_on_trial(rollout: Rollout) -> bool:
     return rollout.state == Phase.ROLLING_OUT and bool(rollout.watch)
 
 
+def needs_more(rollout: Rollout, record: ReleaseRecord | None) -> bool:
+    """Tell whether a vehicle has ended a comparison for which the last stage still waits."""
+    is_waiting = rollout.state == Phase.ROLLING_OUT and rollout.is_last_stage
+    if not (is_waiting and record and record.is_good and (rule := rollout.rule)):
+        return False
+    return (own := record.comparison(rule)) is not None and not own.is_open
+
+
 def _offer(
     order: AssignedReleases,
     rollout: Rollout,
@@ -225,6 +236,7 @@ def frames_of(order: AssignedReleases, more: Sequence[bytes] = ()) -> tuple[byte
         earlier=tuple(each.frame for each in order.earlier[:RELEASES_MAX]),
         held=tuple(each.digest for each in order.held[:RELEASES_MAX]),
         retries=tuple(each.retry for each in order.retries[:RELEASES_MAX] if each.retry),
+        unproven=tuple(each.digest for each in order.unproven[:RELEASES_MAX]),
     )
     if alternatives != Alternatives():
         more = (*more, pack(alternatives))

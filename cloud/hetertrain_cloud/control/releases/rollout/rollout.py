@@ -20,8 +20,9 @@ while hardly any vehicle can compare.
 A vehicle whose application cannot run the release leaves its place too. A stage can thus reach the
 whole fleet, and ``admitted`` then keeps updated vehicles from all activating the release.
 
-Nobody has chosen a default rule or stage, so neither may stall a release. Such a stage does not
-wait for vehicles that have never reported the rule's metric, nor long for those that send no news.
+Nobody has chosen a default rule or stage, so such a stage does not wait for vehicles that have
+never reported the rule's metric, nor long for those that send no news. But no last stage ends on
+too little evidence (``canary.missing_evidence``).
 
 A shadow reaches the first stage's vehicles, and stays until a user promotes it or takes it back.
 """

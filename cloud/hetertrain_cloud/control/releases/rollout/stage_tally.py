@@ -10,7 +10,12 @@ from collections.abc import Mapping, Sequence
 from math import ceil, log
 
 from hetertrain_cloud.control.releases.rollout.rollout_state import Rollout
-from hetertrain_cloud.decisions.canary import OUTVOTING_VEHICLES, judge_stage
+from hetertrain_cloud.decisions.canary import (
+    OUTVOTING_VEHICLES,
+    WORSE_SHARE_MAX,
+    judge_stage,
+    missing_evidence,
+)
 from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_core.evaluation.influence import CROWD_NODES
 from hetertrain_core.releases.canary.canary_period import EARLY_ERRORS, EARLY_NOISE_MIN
@@ -21,8 +26,6 @@ from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.release import Judgement, WatchRule
 from hetertrain_core.releases.standing import ReasonCode, Standing
 
-WORSE_SHARE_MAX = 0.2
-"""If a release fails in more of a stage's vehicles, it is rolled back everywhere."""
 FAILURE_ODDS = 1000.0
 """The first vehicles decide for their stage if their failures are this much likelier at their own
 rate than at ``WORSE_SHARE_MAX``. Five failures of five are."""
@@ -38,6 +41,7 @@ class RolloutStage:
     ) -> None:
         """The ``unchecked`` vehicles keep the release, but their passes end no stage."""
         self.rollout, self.unchecked, rule = rollout, unchecked, rollout.rule
+        self._all_records = records
         self._num_keeping = len(unchecked & records.keys())
         self.records = records = {n: each for n, each in records.items() if n not in unchecked}
         against = sorted(node for node, each in records.items() if each.is_against)
@@ -112,7 +116,10 @@ class RolloutStage:
         return max(ceil(needed), quorum - num_failed) - self.num_passed
 
     def compare(self, num_fleet: int, *, is_due: bool) -> Judgement:
-        """Return ``judge_stage`` for a release that is meant for ``num_fleet`` vehicles."""
+        """Judge the comparisons of a release that is meant for ``num_fleet`` vehicles.
+
+        The last stage passes only once no evidence is missing.
+        """
         if (rule := self.rollout.rule) is None:
             return Judgement(True, "")
         records = self.records
@@ -122,9 +129,21 @@ class RolloutStage:
         sizes = {"num_able": self.num_able, "num_fleet": num_fleet}
         is_last = self.rollout.is_last_stage
         is_default = self.rollout.has_default_rule
-        return judge_stage(
+        found = judge_stage(
             rule, records, **sizes, is_due=is_due, is_last=is_last, is_default=is_default
         )
+        if not (found.is_good and is_due and is_last):
+            return found
+        # Whoever has chosen a rule has also accepted that half of the vehicles end its stage.
+        num_more = self.rollout.num_vehicles - sum(map(_has_answered, self._all_records.values()))
+        why = missing_evidence(rule, self.records, max(num_more, 0) * is_default)
+        return Judgement(None, why) if why else found
+
+
+def _has_answered(record: ReleaseRecord) -> bool:
+    """Tell whether a vehicle has sent a comparison, or will never send one."""
+    is_unable = record.is_declined or record.cannot_judge or record.is_failing
+    return bool(record.paired) or record.is_good is not None or record.is_against or is_unable
 
 
 def are_too_many(num_failed: int, num_tried: int, num_vehicles: int) -> bool:

@@ -275,7 +275,7 @@ def test_a_failed_evaluation_counts_and_ranks_its_job_last(fleet):
     broken = fleet.job()
     assert broken["coverage"]["text"] == "2 of 3 eligible vehicles; 1 failed"
     assert "mae is not finite" in alerts(fleet.bench)["trainers_failing"]["text"]
-    rows = compare.best_rows(parse(list[JobShown], [broken, whole]), {})
+    rows = compare.best_rows(parse(list[JobShown], [broken, whole]), {}, {})
     assert [row["key"] for row in rows] == ["whole", "fleet"]
 
 

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from hetertrain import metrics
-from hetertrain_core.evaluation.deficit import deficit_between, deficits_of
+from hetertrain_core.evaluation.comparison import compare_figures, compare_results, sound_nodes
+from hetertrain_core.evaluation.difference import GROUP_TOLERANCE
 from hetertrain_core.evaluation.evaluation import Headline, Result
 from hetertrain_core.learning.metrics import check_metrics
 
@@ -58,8 +59,13 @@ def is_refused(
             side[str(car)] = Result(node=str(car), metrics=own, examples=size, is_held_out=True)
     labels = {f"g={n}": {str(car) for car in range(n, cars, groups)} for n in range(groups)}
     labels["sensor=new"] = {str(cars - 1), str(cars - 2)}
-    found = deficits_of(HEADLINES[name], new, old, labels)
-    return bool(found and (found.is_worse() or found.worse_groups()))
+    sound = sound_nodes(HEADLINES[name], new, old)
+
+    def among(nodes):
+        return compare_results(HEADLINES[name], {n: new[n] for n in nodes}, old).difference()
+
+    parts = [among(own & sound) for own in labels.values() if 1 < len(own & sound) < len(sound)]
+    return among(sound).is_worse() or any(e.is_worse(GROUP_TOLERANCE, len(parts)) for e in parts)
 
 
 def refused(name, cars, seeds, factor=lambda _: 1.0, broken=0, groups=0) -> float:
@@ -95,14 +101,15 @@ def test_a_model_that_fails_on_most_cars_is_worse_but_not_one_that_fails_on_one(
         }
 
     old, nan = results([1.0] * 4), float("nan")
-    assert deficits_of(HEADLINES["mae"], results([nan, nan, nan, 1.0]), old, {}).is_worse()
-    assert not deficits_of(HEADLINES["mae"], results([nan, 1.0, 1.0, 1.0]), old, {}).is_worse()
+    for new, is_worse in (([nan, nan, nan, 1.0], True), ([nan, 1.0, 1.0, 1.0], False)):
+        found = compare_results(HEADLINES["mae"], results(new), old)
+        assert found.difference().is_worse() == is_worse
 
 
 @pytest.mark.parametrize(("examples", "is_clear"), [(100, False), (10_000, True)])
 def test_two_figures_of_a_score_differ_clearly_only_with_enough_mistakes(examples, is_clear):
-    found = deficit_between(HEADLINES["accuracy"], 0.96, 0.98, examples=examples, nodes=0)
-    assert found.is_clear(1.1) == is_clear
+    found = compare_figures(HEADLINES["accuracy"], 0.96, 0.98, examples)
+    assert found.difference().is_worse() == is_clear
 
 
 def print_table() -> None:
