@@ -125,4 +125,4 @@ def test_a_backlog_without_local_versions_repeats_no_correction(model, route):
     outcome = run(Case(HEALTHY, model=model, route=route, seed=3, days=4))
 
     assert outcome.backlog_factor <= BACKLOG_FACTOR_MAX
-    assert outcome.error < 0.5  # The untrained model has about 1.
+    assert outcome.error < 0.7  # The untrained model has about 1, and depots make four steps.

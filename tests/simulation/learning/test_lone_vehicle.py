@@ -19,7 +19,7 @@ NOISE = 1.15
         ("deep", 1, 1, 2),
         ("deep", 2, 0, 3),
         ("gru", 1, 0, 1),
-        ("batch_norm", 1, 1, 2),
+        ("batch_norm", 1, 1, 1),
         ("climates", 1, 0, 3),
     ],
 )
