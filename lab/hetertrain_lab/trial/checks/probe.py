@@ -21,6 +21,7 @@ from hetertrain_lab.reports.report import (
 from hetertrain_lab.sim.learning.fleet_task import FleetTask, attributed_to
 from hetertrain_lab.sim.learning.pooling import PooledData, pool_data
 from hetertrain_lab.sim.scenario import Learning
+from hetertrain_lab.trial.checks.labels import LabelCheck
 from hetertrain_lab.trial.data import (
     TrialData,
 )
@@ -109,13 +110,14 @@ def _probe(settings: TrialSettings, data: TrialData, on_progress: Callable[[floa
     if settings.start or differing(fleet.frozen, of_job.frozen):
         fleet, learning = of_job, learning.model_copy(update={"model_seed": MODEL_SEED})
     left_out, failures, examples = {}, {}, {}
-    fits = OwnFits(fleet)
+    fits, labels = OwnFits(fleet), LabelCheck(fleet)
     for done, node in enumerate(nodes):
         on_progress(done)
         try:
             with fits.watched(node) as trainer, attributed_to(fleet.name(node)):
                 examples[node.id] = trainer.examples = trainer.ready().examples
-                trainer.step()
+                with labels.watched(trainer):
+                    trainer.step()
                 trainer.write(fleet.initial.vector.copy())
         except TaskError as error:
             if _has_no_examples(fleet, node):
@@ -144,8 +146,16 @@ def _probe(settings: TrialSettings, data: TrialData, on_progress: Callable[[floa
         examples={node.id: examples[node.id] for node in nodes},
         has_batch_norm=fleet.has_batch_norm,
         conversion=fleet.conversion,
-        findings=(SHARED_MODEL,) * is_shared + fits.findings(),
+        findings=(SHARED_MODEL,) * is_shared + _encoding_findings(fits, labels, nodes),
     )
+
+
+def _encoding_findings(
+    fits: OwnFits, labels: LabelCheck, nodes: tuple[Node, ...]
+) -> tuple[Finding, ...]:
+    """Return the findings about fits, and about labels unless an error already names the line."""
+    found = fits.findings()
+    return found if any(each.is_error for each in found) else found + labels.findings(nodes)
 
 
 def _learning(settings: TrialSettings, data: TrialData) -> Learning:

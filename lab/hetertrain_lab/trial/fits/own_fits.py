@@ -128,7 +128,7 @@ class OwnFits:
             if is_irregular or len(fits) > min(CALLS_MAX, max(8, trainer.examples / 2)):
                 self._per_example.add(site)
             for call, fit in enumerate(() if site in self._per_example else fits):
-                if fit is None or (fit.classes and _has_own_classes(trainer)):
+                if fit is None or (fit.classes and has_own_classes(trainer)):
                     continue
                 if fit.transform and len(fits) > 1 and 4 * fit.rows < trainer.examples:
                     continue  # It belongs to one window or one trip.
@@ -194,7 +194,7 @@ class OwnFits:
         self._loads_left -= 1
         outcome = None
         # The user's code may raise anything, above all with an altered fit.
-        with suppress(Exception), _same_draws(), watching(watch):
+        with suppress(Exception), same_draws(), watching(watch):
             with TensorStatistics():
                 trainer = self.fleet.trainer(node)
                 batches = trainer.task.train_batches(trainer.node)
@@ -218,7 +218,7 @@ def _describe(site: FitPlace, suspect: _Suspect, difference: FitDifference) -> F
     return Finding(code, printable(text), remedy)
 
 
-def _has_own_classes(trainer: Trainer) -> bool:
+def has_own_classes(trainer: Trainer) -> bool:
     """Tell whether each vehicle keeps an embedding or a last layer for its own codes."""
     model, local = trainer.model, trainer.task.local
     names = [f"{n}.weight" for n, each in model.named_modules() if isinstance(each, nn.Embedding)]
@@ -227,7 +227,7 @@ def _has_own_classes(trainer: Trainer) -> bool:
 
 
 @contextmanager
-def _same_draws() -> Iterator[None]:
+def same_draws() -> Iterator[None]:
     """Seed the global generators within the block, which leaves them as they were and is quiet."""
     with warnings.catch_warnings(action="ignore"), forked_rng(nn.Module(), 0):
         yield
