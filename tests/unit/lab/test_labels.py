@@ -93,7 +93,11 @@ NUMBERED = {
     "codes from 1": (["ab", "bc"], lambda names: [None, *by_appearance(names)], {"outputs": 4}),
     "levels on a line": (["abc", "bc"], by_appearance, {"centres": ON_A_LINE}),
     "sensors differ too": (["abc", "bca", "cab"], by_appearance, {"offset": (0, 0, 2)}),
-    "classes are declared": (["abc", "ac"], by_appearance, {"output_classes": ("a", "b", "c")}),
+    "classes are declared": (
+        ["ab", "ac", "bc"],
+        by_appearance,
+        {"output_classes": ("a", "b", "c")},
+    ),
     "only a model tells them apart": (["abd", "dab"], by_appearance, {"has_signs": True}),
     "sorted batches": (["ab", "ac", "bc"], by_appearance, {"is_sorted": True}),
 }

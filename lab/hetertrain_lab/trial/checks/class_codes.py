@@ -84,13 +84,13 @@ def find_conflict(
     vehicles = _centres(fleet)
     is_own_count = all(max(own) - min(own) < len(own) and min(own) < 2 for own in fleet.values())
     has_spare = all(len(own) < num_classes for own in fleet.values())
-    for each in _conflicts(vehicles, num_classes):
-        is_suspect = is_own_count and not is_declared and (each.match is not None or has_spare)
-        if each.is_proven or is_suspect:
-            return each
     # Vehicles with all classes can be compared whatever the offsets of their inputs.
     whole = [_centred(own) for own in vehicles if len(own) == num_classes]
-    return next((each for each in _conflicts(whole, num_classes) if each.is_proven), None)
+    found = list(_conflicts(vehicles, num_classes))
+    proven = [each for each in (*found, *_conflicts(whole, num_classes)) if each.is_proven]
+    if proven or is_declared or not is_own_count:
+        return next(iter(proven), None)
+    return next((each for each in found if each.match is not None or has_spare), None)
 
 
 def separates_classes(fleet: Mapping[str, Examples]) -> bool:
