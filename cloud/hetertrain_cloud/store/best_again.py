@@ -6,10 +6,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from hetertrain_cloud.decisions.divergence import FleetScore
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.records.code_record import code_at, is_untrained
-from hetertrain_core.evaluation.comparison import is_better
-from hetertrain_core.evaluation.evaluation import Headline, Result
+from hetertrain_core.evaluation.comparison import Results, compare_figures, is_better
+from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
 
 
 def choose_again(history: JobHistory, headline: Headline | None, kept: Iterable[int]) -> int | None:
@@ -27,9 +28,23 @@ def choose_again(history: JobHistory, headline: Headline | None, kept: Iterable[
         return None
     best, known = None, dict[str, Result]()
     for version, results in evaluated.items():
-        if is_better(headline, results, known, is_untrained=best in untrained):
+        wins = is_better(headline, results, known, is_untrained=best in untrained)
+        if wins or _follows(headline, results, known):
             best, known = version, results
     return best
+
+
+def _follows(headline: Headline, later: Results, earlier: Results) -> bool:
+    """Tell whether a later version takes the place of one that only other nodes have evaluated.
+
+    Two samples of a large fleet rank no models, but one of the two must be chosen. The one that has
+    trained for longer is taken, unless its figure is clearly worse even for two samples.
+    """
+    new, old = (summarise(each.values()).figures.get(headline.name) for each in (later, earlier))
+    if new is None or old is None or later.keys() & earlier.keys():
+        return False
+    values = FleetScore.from_figure(new).value, FleetScore.from_figure(old).value
+    return not compare_figures(headline, *values, 0, new.nodes).difference().is_worse()
 
 
 def newest_results(history: JobHistory) -> list[Result]:

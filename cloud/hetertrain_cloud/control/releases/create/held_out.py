@@ -91,7 +91,7 @@ def contests(
     version: int,
     digest: str | None = None,
 ) -> Iterator[HeldOutContest]:
-    """Compare a version with each release in use that it replaces, unless that has its ``digest``."""
+    """Compare a version with each release that it replaces, unless that has its ``digest``."""
     history = JobResults(stores, job)
     with stores.database.read() as transaction:
         labels = labels_for(transaction, wanted)
