@@ -4,7 +4,8 @@ A node whose data the model does not explain may be faulty, or the only one of i
 suspended only if the others suffer, which their error on earlier versions shows:
 
 - It has doubled. The job then also rolls back, since a suspension undoes no update.
-- It has risen, and the model has had time to learn the node's data.
+- It has risen, and the model has had time to learn the node's data. A node that contradicts the
+  fleet gets no such time, and its harm is rolled back too.
 - A fault that was there from the start raises no error, but keeps it from falling. That is assumed
   of a crowd of nodes whose own errors do not fall, unless the model was about as good before them.
 
@@ -34,9 +35,10 @@ CROWD_SHARE = 1 / 8
 """Unrelated nodes that are more than this share of the fleet hold the others back."""
 RELATED_AGREEMENT_MIN = 0.01
 """A harmful node with less agreement than this is faulty beyond doubt."""
-CONTRARY_AGREEMENT = -0.3
+CONTRARY_AGREEMENT = -0.15
 """A node at or below this contradicts the fleet, and gets no time to be learnt. The model would
-learn the fault for its kind of vehicle, and the sound ones of that kind would then seem faulty."""
+learn the fault for its kind of vehicle, and the sound ones of that kind would then seem faulty.
+A reversed target gives an RMSE an agreement of only -0.4 to -0.2."""
 LEARNING_SPANS = 3
 """For this many spans, a node whose error falls may raise the others' by less than double."""
 TRIAL_ROUNDS = 2
@@ -67,7 +69,8 @@ class Harm:
         found, share = dict(self.suspects), self._unrelated_share()
         for node, each in self.suspects.items():
             # The others are judged on the same version as the node, which may be learnt by now.
-            judged = [version for version in complete if version <= each.evidence.version]
+            # A contrary node must not be learnt, so its harm counts in any version that shows it.
+            judged = [v for v in complete if v <= each.evidence.version or _is_contrary(each)]
             if each.trial == "open":
                 found[node] = self._after_suspension(each, complete)
             elif judged and each.num_unrelated >= IN_A_ROW and not each.is_suspended:
@@ -84,7 +87,7 @@ class Harm:
     def _verdict(self, node: str, version: int, share: float) -> Suspect:
         suspect, evidence = self.suspects[node], self.suspects[node].evidence
         has_weight, is_new = share >= WEIGHT_SHARE_MIN, suspect.trial == "none"
-        gets_time = not evidence.is_stuck and (evidence.agreement or 0) > CONTRARY_AGREEMENT
+        gets_time = not (evidence.is_stuck or _is_contrary(suspect))
         has_had_time = not gets_time or suspect.is_stalled or suspect.num_spans >= LEARNING_SPANS
         ratio, _ = self._worst(version, [node])
         is_harmful = ratio >= (CHANGE_FACTOR if has_weight and has_had_time else HARM_FACTOR)
@@ -94,7 +97,9 @@ class Harm:
             or self._is_steady(version, suspect.sound_version, least=1 / HARM_FACTOR)
         ):
             return suspect
-        is_faulty = ratio >= HARM_FACTOR or (is_harmful and suspect.is_stalled)
+        is_faulty = ratio >= HARM_FACTOR or (
+            is_harmful and (suspect.is_stalled or _is_contrary(suspect))
+        )
         is_faulty &= (evidence.agreement or 0) < RELATED_AGREEMENT_MIN
         suspended = replace(suspect, is_suspended=True, suspended_in=self.rounds.challenger or 0)
         is_final = is_faulty or evidence.is_gross or evidence.is_stuck or not is_new
@@ -123,7 +128,9 @@ class Harm:
         if not (nodes := recent.difference(*(each.nodes for each in earlier))):
             return None
         ratio, to = self._worst(newest, nodes)
-        if ratio < HARM_FACTOR:
+        # Clipping can keep a contrary node from doubling the error, but its work has no value.
+        is_contrary = any(_is_contrary(self.suspects[node]) for node in nodes)
+        if ratio < (CHANGE_FACTOR if is_contrary else HARM_FACTOR):
             return None
         return OwnRollback(nodes=tuple(sorted(nodes)), harmed=newest, to=to)
 
@@ -154,3 +161,7 @@ class Harm:
             if len(new.keys() & old.keys()) < COMMON_SHARE_MIN * len(new):
                 return 0.0
         return error_ratio(self.headline, new, old)
+
+
+def _is_contrary(suspect: Suspect) -> bool:
+    return (suspect.evidence.agreement or 0) <= CONTRARY_AGREEMENT

@@ -57,8 +57,8 @@ def test_a_job_suspends_faulty_cars_and_undoes_their_harm_without_an_operator():
 def test_reversed_targets_leave_a_pretrained_model_no_worse_than_it_began():
     outcome = run(Case("target_sign", PRETRAINED, model="adamw", days=5))
 
-    assert outcome.num_suspended
-    assert not outcome.num_mistaken
+    assert (outcome.num_suspended, outcome.num_mistaken) == (2, 0)
+    assert outcome.num_rollbacks
     assert outcome.error < 0.2  # That of the pretrained model.
 
 

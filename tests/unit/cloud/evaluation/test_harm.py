@@ -102,7 +102,9 @@ def test_an_unrelated_node_is_suspended_only_while_the_others_may_suffer(errors,
     assert verdict(errors, **given) == wanted
 
 
-@pytest.mark.parametrize(("agreement", "wanted"), [(-0.6, "trial"), (-0.1, "trains")])
+@pytest.mark.parametrize(
+    ("agreement", "wanted"), [(-0.6, "trial"), (-0.2, "trial"), (-0.1, "trains")]
+)
 def test_the_model_gets_no_time_to_learn_a_contrary_node(agreement, wanted):
     evidence = replace(EVIDENCE, agreement=agreement)
     assert verdict(FALLING, evidence=evidence, is_stalled=False) == wanted
@@ -128,6 +130,17 @@ def test_a_job_goes_back_to_the_better_of_its_best_and_the_last_sound_version():
 def test_a_job_keeps_its_training_without_clear_harm_in_a_complete_round():
     assert target(newest=1.9) is None
     assert target(is_complete=False) is None
+
+
+def test_a_contrary_node_that_has_done_harm_gets_no_trial_and_need_not_evaluate_again():
+    evidence = replace(EVIDENCE, agreement=-0.2, version=PREVIOUS)
+    assert verdict(WORSE, evidence=evidence, is_stalled=False) == "suspended"
+
+
+def test_a_job_also_undoes_the_smaller_harm_of_a_contrary_node():
+    contrary = replace(ODD, evidence=replace(EVIDENCE, agreement=-0.2))
+    assert target(newest=1.3, odd=contrary) == SOUND
+    assert target(newest=1.1, odd=contrary) is None
 
 
 def test_only_the_round_of_a_suspension_and_the_next_are_blamed_on_it():
