@@ -24,6 +24,7 @@ from hetertrain_core.learning.batch_norm.layers import is_fixed
 from hetertrain_core.learning.layout import ParameterLayout, Vector
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_core.protocol.topics import CLOUD_CELL
+from hetertrain_core.storage.full_disk import is_disk_full
 from hetertrain_core.storage.spill import Spill
 
 if TYPE_CHECKING:
@@ -252,7 +253,8 @@ class Evaluator(threading.Thread):
             metrics, examples = self._measure(checkpoint)
         except Exception as error:  # the user's code may raise anything
             get_logger().error("evaluation_failed", version=checkpoint.version, exc_info=error)
-            result = replace(result, failure=f"evaluate raised {error!r}"[:500])
+            cause = "a disk of the cloud is full:" if is_disk_full(error) else "evaluate raised"
+            result = replace(result, failure=f"{cause} {error!r}"[:500])
         else:
             result = replace(
                 result, metrics=metrics, examples=examples or 0, is_held_out=examples is not None

@@ -32,12 +32,14 @@ def export_model(
     *,
     outputs: Sequence[str] = (),
     dynamic_axes: Mapping[str | int, Mapping[int, str]] | None = None,
+    metadata: dict[str, str] | None = None,
 ) -> None:
     """Write a model as safetensors and, unless ``inputs`` is None, as verified ONNX.
 
     ``inputs`` is an example batch: a tensor, or a sequence or dict of tensors or of lists of
     tensors. ``outputs`` names the outputs in order. ``dynamic_axes`` maps an input's name or
-    position to its free axes other than the first, as in ``{"x": {1: "time"}}``.
+    position to its free axes other than the first, as in ``{"x": {1: "time"}}``. The weights'
+    file records ``metadata``.
 
     Raises:
         TaskError: the model cannot be exported, or gives other results as ONNX.
@@ -56,7 +58,7 @@ def export_model(
         for name, tensor in model.state_dict().items()
         if isinstance(tensor, torch.Tensor)
     }
-    save_file(state, directory / WEIGHTS)
+    save_file(state, directory / WEIGHTS, metadata or None)
     del state
     if inputs is None:
         return

@@ -327,6 +327,7 @@ def export(stages: Stages, task: Task, model: Any) -> Path:
     folder.mkdir(parents=True)
     if type(task).export is Task.export and type(task).inputs is not Task.inputs:
         stages.preload("torch._dynamo", "torch.onnx", "onnxscript")
+    task._export_metadata = declared_names(task).metadata()
     with on_processor(model):
         task.export(model, folder)
     if (declared := declared_input(task)) is not None and (folder / GRAPH).exists():

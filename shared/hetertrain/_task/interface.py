@@ -174,6 +174,8 @@ class Task(ABC):
     """The job's hyperparameters as an instance of ``Parameters``, set before ``__init__`` runs.
     When a job changes them, the task and the model are built again. Those that decide the names or
     shapes of tensors can be set only together with the task's code."""
+    _export_metadata: dict[str, str] | None = None
+    """What the default ``export`` records in the weights' file; its caller sets it."""
     _may_draw_split: bool = False
     """Whether ``train_batches`` has drawn random numbers; see ``open_batches``."""
     _evaluation_mixes: bool = False
@@ -393,6 +395,7 @@ class Task(ABC):
             directory,
             outputs=self.onnx_outputs,
             dynamic_axes=self.onnx_dynamic_axes,
+            metadata=self._export_metadata,
         )
 
     def _signal_input(self) -> SignalInput | None:

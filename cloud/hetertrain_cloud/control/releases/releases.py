@@ -43,7 +43,7 @@ from hetertrain_cloud.schemas.releases import ReleasePreview
 from hetertrain_cloud.text.labels import label
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.signals.declaration import SignalInput
-from hetertrain_core.releases.interface import compact
+from hetertrain_core.releases.interface import compact, whole_interface
 from hetertrain_core.releases.messages import Release as SignedRelease
 from hetertrain_core.releases.record import ReleaseRecord
 from hetertrain_core.releases.release import WATCH_CHARACTERS_MAX, Manifest, chosen_watch
@@ -133,7 +133,7 @@ class NewRelease(Audience):
         "job's last release, or else the job's own",
     )
     other_interface: bool = Of(
-        False, description="succeed another job's release although inputs or outputs differ"
+        False, description="succeed a release whose inputs or outputs differ"
     )
     shadow: bool = Of(
         False,
@@ -462,7 +462,7 @@ def rollout_of(release: Release) -> Rollout:
         shadow_frame=release.shadow_frame or b"",
         has_default_rule=release.origin.has_default_rule,
         has_default_stages=release.origin.has_default_stages,
-        interface=compact(interface_of(release)),
+        interface=compact(whole_interface(interface_of(release), input_of(release))),
         retry=(again.number, base64.b64decode(again.frame)) if again else None,
         retried_at=datetime.fromisoformat(again.at).timestamp() if again else 0.0,
     )

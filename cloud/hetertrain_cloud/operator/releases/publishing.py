@@ -31,6 +31,7 @@ from hetertrain_cloud.text.release_text import comparison, is_convincing
 from hetertrain_core.base.errors import ControlError, CredentialError, SettingsError, TaskError
 from hetertrain_core.base.text import printable
 from hetertrain_core.protocol.messages import NAME_PATTERN
+from hetertrain_core.storage.full_disk import names_full_disk
 
 if TYPE_CHECKING:
     from hetertrain_cloud.schemas.releases import ReleaseStory
@@ -105,7 +106,8 @@ def _export_and_sign(
     if release.state == Phase.FAILED:
         if (unverified := release.origin.unverified) and unverified.refusal:
             raise ControlError(unverified.refusal, release.reason)
-        raise TaskError(f"{terms.name} cannot be exported: {release.reason}")
+        text = f"{terms.name} cannot be exported: {release.reason}"
+        raise ControlError("store_unavailable", text) if names_full_disk(text) else TaskError(text)
     if release.state in (Phase.SUPERSEDED, Phase.TAKEN_BACK):
         text = f"{terms.name} was {label(release.state)} before it was signed: {release.reason}"
         raise ControlError("release_not_unsigned", text)

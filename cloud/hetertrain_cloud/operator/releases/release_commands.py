@@ -221,8 +221,8 @@ RELEASE_COMMANDS = (
         argument(
             "--other-interface",
             action="store_true",
-            help="succeed another job's release with other signals, classes or tensors, which only "
-            "applications that declare their interfaces hold back",
+            help="succeed a release with other signals, units, rate, window, target, classes or "
+            "tensors; a vehicle activates it once its application declares that interface",
         ),
         argument(
             "--shadow",

@@ -1,6 +1,7 @@
 """Weights are loaded or converted only if the task gives them the meaning they were trained for."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from torch import nn
 
 from hetertrain import SignalTask, load_model
 from hetertrain._sandbox.built_model import Built
+from hetertrain._sandbox.task_process import export
 from hetertrain._task.names import NAMES_KEY, names_metadata
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.releases.release import Manifest, ReleaseFile
@@ -110,6 +112,13 @@ def test_a_release_s_manifest_gives_its_weights_their_meaning(use, tmp_path):
     use(First, file)
     with pytest.raises(TaskError):
         use(changed(target_unit="g"), file)
+
+
+def test_exported_weights_keep_their_meaning_without_a_manifest(use, tmp_path):
+    stages = SimpleNamespace(asked={"scratch": tmp_path}, preload=lambda *_: None)
+    folder = export(stages, changed(inputs=lambda _: None)(), Pooled(3, 1))
+    with pytest.raises(TaskError):
+        use(changed(target_unit="g"), folder / "model.safetensors")
 
 
 def test_an_untrained_initial_model_serves_any_horizon(tmp_path):

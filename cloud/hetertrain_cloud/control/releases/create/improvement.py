@@ -29,6 +29,7 @@ from hetertrain_cloud.store.records.comparison_record import (
 from hetertrain_cloud.text.comparison_text import percent, verdict_text
 from hetertrain_core.evaluation.comparison import Gain
 from hetertrain_core.evaluation.evaluation import Headline
+from hetertrain_core.storage.full_disk import names_full_disk
 
 TAKE_BACKS_MAX = 2
 """After so many in a row, the comparison evidently misses what is wrong with the job's models."""
@@ -68,7 +69,7 @@ def check_better(
     if (
         last is not None
         and last.state == Phase.FAILED
-        and not (wanted.other_interface or last.origin.unverified)
+        and not (wanted.other_interface or last.origin.unverified or names_full_disk(last.reason))
     ):
         text = f"version {version} could not be exported for {last.name}: {last.reason}"
         raise conflict("export_failed", text)
