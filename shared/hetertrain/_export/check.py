@@ -28,6 +28,7 @@ from torch.utils import _pytree
 
 from hetertrain._export.inputs import BATCH, Axis, Example
 from hetertrain._export.processor import on_processor
+from hetertrain._export.sampling import graph_with_fixed_draws, with_fixed_draws
 from hetertrain._export.ties import Ties
 from hetertrain._export.verification import Call, current_verification
 from hetertrain_core.base.errors import TaskError
@@ -59,11 +60,29 @@ class ConditionError(TaskError):
 
 
 def run_model(model: nn.Module, example: Example) -> list[tuple[Any, Any]]:
-    """Call a model; return its flattened outputs, each with its path in what was returned."""
+    """Call a model; return its flattened outputs, each with its path in what was returned.
+
+    A model that samples gets the same random values as a ``ComparedFile``.
+    """
+    result, _ = with_fixed_draws(partial(_call, model, example))
+    return [
+        (path, leaf) for path, leaf in _pytree.tree_leaves_with_path(result) if leaf is not None
+    ]
+
+
+def _call(model: nn.Module, example: Example) -> Any:
     args, kwargs = example.arguments(example.copies())
     with torch.no_grad():
-        leaves = _pytree.tree_leaves_with_path(model(*args, **kwargs))
-    return [(path, leaf) for path, leaf in leaves if leaf is not None]
+        return model(*args, **kwargs)
+
+
+def is_unsteady(model: nn.Module, example: Example) -> bool:
+    """Tell whether two calls give different outputs, although PyTorch's draws are the same."""
+    runs = []
+    for _ in range(2):
+        with torch.random.fork_rng([]):
+            runs.append([each for each in outputs_for(model, example) if torch.is_tensor(each)])
+    return not all(a.nan_to_num().equal(b.nan_to_num()) for a, b in zip(*runs, strict=False))
 
 
 def outputs_for(model: nn.Module, example: Example) -> list[torch.Tensor]:
@@ -150,13 +169,16 @@ def verify(
         ValuesError: it does so only on real or extreme values.
         ConditionError: it does so only beyond a condition.
     """
-    session = open_session(path)
+    session = ComparedFile(path)
     is_half = any(t.dtype == torch.float16 for t in (*model.parameters(), *example.tensors))
     if is_half:
         tolerance = (HALF_TOLERANCE, HALF_TOLERANCE)
     verification, rows = current_verification(), _rows_max(model, example, axes)
     verification.doubt = ""
     probes = (each for sized in _sizes(model, example, axes) for each in sized.variations())
+    if session.num_draws and not _samples_alike(model, session, example, axes):
+        verification.doubt = "it draws random values in a way that PyTorch cannot repeat"
+        return
     unverified = _unverified(model, session, probes, tolerance)
     if unverified and not _agrees_with_other_weights(model, example, path, unverified, tolerance):
         verification.doubt = (
@@ -171,6 +193,18 @@ def verify(
             raise ValuesError(f"on real inputs from the task's batches, {fault}")
     if not is_half:  # PyTorch overflows or loses all digits where onnxruntime computes in float32.
         _verify_extremes(model, session, example, axes, rows)
+
+
+def _samples_alike(
+    model: nn.Module, session: ComparedFile, example: Example, axes: Mapping[Axis, str]
+) -> bool:
+    """Run a file with its own random values, and tell whether its draws pair with the model's.
+
+    If the model has none, the comparison will show the file to be wrong.
+    """
+    for sized in _sizes(model, example, axes):
+        _run_file(session.real, sized)
+    return with_fixed_draws(partial(_call, model, example))[1] in (0, session.num_draws)
 
 
 def _verify_extremes(
@@ -215,7 +249,7 @@ def _agrees_with_other_weights(
     with tempfile.TemporaryDirectory() as folder, suppress(Exception):
         run = partial(outputs_for, example=probes[0])
         for other, file in with_other_weights(model, path, run, Path(folder)):
-            session = open_session(file)
+            session = ComparedFile(file)
             for probe in probes:
                 compared = _compare(other, session, probe, tolerance, NUDGE)
                 left -= {name for name, is_shown in compared.items() if is_shown}
@@ -231,15 +265,36 @@ def has_ties(model: nn.Module, example: Example) -> bool:
     return ties.are_found
 
 
-def open_session(path: Path) -> Any:
-    """Load an ONNX file for the CPU, without telemetry or log output."""
+class ComparedFile:
+    """An ONNX file in onnxruntime, which takes the same random values as ``run_model`` gives."""
+
+    def __init__(self, path: Path) -> None:
+        self.real = open_session(path)
+        """The session of the file as it is."""
+        graph, self.num_draws = graph_with_fixed_draws(path)
+        session = open_session(path, graph) if graph else self.real
+        self.run, self.get_inputs, self.get_outputs = (
+            session.run,
+            session.get_inputs,
+            session.get_outputs,
+        )
+
+
+def open_session(path: Path, graph: bytes = b"") -> Any:
+    """Load an ONNX file for the CPU, without telemetry or log output.
+
+    A ``graph`` replaces the file's, and finds its external weights beside the file.
+    """
     os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
     import onnxruntime
 
     onnxruntime.disable_telemetry_events()
     options = onnxruntime.SessionOptions()
     options.log_severity_level = _LOG_FATAL  # Its errors are raised as well.
-    return onnxruntime.InferenceSession(path, options, providers=["CPUExecutionProvider"])
+    if graph:
+        key = "session.model_external_initializers_file_folder_path"
+        options.add_session_config_entry(key, str(path.parent))
+    return onnxruntime.InferenceSession(graph or path, options, providers=["CPUExecutionProvider"])
 
 
 def _rows_max(model: nn.Module, example: Example, axes: Mapping[Axis, str]) -> int:

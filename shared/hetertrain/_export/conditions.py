@@ -22,6 +22,7 @@ from torch import nn
 from torch.export import ExportedProgram
 
 from hetertrain._export.inputs import Axis, Example
+from hetertrain._export.signatures import unresolved_annotations_ignored
 
 VALUES_MAX, FAR_VALUES_MAX = 1 << 25, 1 << 21
 """No larger input is tried. The first holds a colour frame in 4K, and the second limits inputs
@@ -62,7 +63,11 @@ def beyond_conditions(
     if program is None:
         example = example.resized({axis: 2 for axis in axes if example.size(axis) == 1})
         try:
-            with warnings.catch_warnings(action="ignore"), redirect_stderr(io.StringIO()):
+            with (
+                warnings.catch_warnings(action="ignore"),
+                redirect_stderr(io.StringIO()),
+                unresolved_annotations_ignored(),
+            ):
                 args, kwargs, shapes = trace_arguments(model, example, axes)
                 program = torch.export.export(model, args, kwargs, dynamic_shapes=shapes)
         except Exception:  # the exporter's errors are of many kinds

@@ -27,6 +27,7 @@ from hetertrain._export.check import (
     ConditionError,
     ValuesError,
     check_axes,
+    is_unsteady,
     outputs_for,
     reason_of,
     run_model,
@@ -35,6 +36,8 @@ from hetertrain._export.check import (
 from hetertrain._export.conditions import beyond_conditions, trace_arguments
 from hetertrain._export.inputs import COMPILED, Axis, DynamicAxes, Example, parameter_names
 from hetertrain._export.operators import TRANSLATIONS
+from hetertrain._export.sampling import keep_dropout
+from hetertrain._export.signatures import unresolved_annotations_ignored
 from hetertrain._export.simplify import simplified
 from hetertrain._export.verification import current_verification, digest_of
 from hetertrain_core.base.errors import TaskError
@@ -74,7 +77,7 @@ class GraphExport:
         declared = example.declared_axes(dynamic_axes)
         errors: list[Exception] = []
         is_traceable = False
-        with warnings.catch_warnings():
+        with warnings.catch_warnings(), unresolved_annotations_ignored():
             warnings.simplefilter("ignore")  # They are about the exporter's own code.
             names = _output_names(self.model, example, outputs)
             check_axes(self.model, example, declared)
@@ -84,6 +87,7 @@ class GraphExport:
                 try:
                     graph, program = self._graph(attempt, example, outputs, names)
                     is_traceable |= not attempt.is_scripted
+                    keep_dropout(graph)
                     _refer(graph, self.weights)
                     axes = _name_axes(graph.graph, attempt, example, declared)
                     _strip(graph)
@@ -171,6 +175,11 @@ class GraphExport:
             advice = (
                 "write it without an if or a loop on a size, as in x[:, -200:], or use torch.cond, "
                 "or declare no such dynamic axis"
+            )
+        if is_unsteady(self.model, example):
+            advice = (
+                "its outputs differ from call to call. Draw random values with PyTorch's default "
+                "generator, as torch.randn_like does, and keep no state in eval mode"
             )
         if "data-dependent" in reason.lower():
             reason = "its control flow or a shape depends on the values of a tensor"
@@ -319,8 +328,9 @@ def _strip(model: ir.Model) -> None:
             parts += [graph, *graph.inputs, *weights, *(each.const_value for each in weights)]
             parts += [part for node in graph for part in (node, *node.outputs)]
     for part in parts:
-        part.metadata_props.clear()
-        part.doc_string = None
+        with suppress(AttributeError):  # A translation's own constants have no text of the task's.
+            part.metadata_props.clear()
+            part.doc_string = None
 
 
 def _refer(graph: ir.Model, weights: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -13,6 +12,7 @@ import torch
 from torch import nn
 from torch.utils import _pytree
 
+from hetertrain._export.signatures import parameters_of
 from hetertrain._export.verification import Call
 from hetertrain_core.base.errors import TaskError
 
@@ -200,7 +200,7 @@ def _name_of(path: Sequence[object]) -> str:
 
 def parameter_names(model: nn.Module) -> list[str]:
     """Return the named parameters of a model's ``forward``, in their order."""
-    parameters = inspect.signature(model.forward).parameters.values()
+    parameters = parameters_of(model.forward).values()
     return [p.name for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
 
 

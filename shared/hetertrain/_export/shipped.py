@@ -18,7 +18,7 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
-from hetertrain._export.check import open_session, outputs_for, reason_of
+from hetertrain._export.check import ComparedFile, outputs_for, reason_of
 from hetertrain._export.inputs import BATCH, Axis, Example
 from hetertrain_core.base.errors import TaskError
 
@@ -37,12 +37,14 @@ class ShippedGraph:
     def __init__(self, path: Path) -> None:
         self.path = path
         try:
-            self._session = open_session(path)
+            self._session = ComparedFile(path)
         except ImportError:
             raise
         except Exception as error:  # onnxruntime's errors have no common base
             raise TaskError(f"onnxruntime cannot load it ({reason_of(error)})") from error
         self._inputs = self._session.get_inputs()
+        self.samples = bool(self._session.num_draws)
+        """Whether the file draws random values."""
 
     def places(self, names: Sequence[str]) -> list[int]:
         """Return the position of each of the file's inputs among a call's tensors."""
@@ -95,31 +97,36 @@ class ShippedGraph:
         """Tell whether the file has one input, of an item's axes and no batch axis."""
         return [len(each.shape) for each in self._inputs] == [item.dim()]
 
-    def run(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, NDArray[Any]]:
-        """Return the outputs for a call's tensors, in several runs if the batch size is fixed."""
+    def run(
+        self, tensors: Mapping[str, torch.Tensor], *, is_real: bool = False
+    ) -> dict[str, NDArray[Any]]:
+        """Return the outputs for a call's tensors, in several runs if the batch size is fixed.
+
+        Unless ``is_real``, a file that samples takes the same random values as ``run_model`` gives.
+        """
         values, places = list(tensors.values()), self.places(list(tensors))
         try:
             feed = {
                 each.name: to_array(values[place]).astype(_dtype(each))
                 for each, place in zip(self._inputs, places, strict=True)
             }
-            results = self._run_batches(feed)
+            results = self._run_batches(self._session.real if is_real else self._session, feed)
         except Exception as error:  # onnxruntime's errors have no common base
             shapes = ", ".join(str(list(values[place].shape)) for place in places)
             raise TaskError(f"it fails on inputs of shape {shapes} ({reason_of(error)})") from error
         names = (each.name for each in self._session.get_outputs())
         return dict(zip(names, map(np.asarray, results), strict=True))
 
-    def _run_batches(self, feed: Mapping[str, NDArray[Any]]) -> list[Any]:
+    def _run_batches(self, session: Any, feed: Mapping[str, NDArray[Any]]) -> list[Any]:
         first = self._inputs[0]
         size, rows = next(iter(first.shape), None), next(iter(feed[first.name].shape), 0)
         if not isinstance(size, int) or size == rows:
-            return list(self._session.run(None, feed))
+            return list(session.run(None, feed))
         runs = []
         for start in range(0, rows, size):
             taken = np.arange(start, start + size) % rows
             part = {n: v[taken] if v.shape[:1] == (rows,) else v for n, v in feed.items()}
-            runs.append(self._session.run(None, part))
+            runs.append(session.run(None, part))
         return [np.concatenate(list(map(np.atleast_1d, p)))[:rows] for p in zip(*runs, strict=True)]
 
 

@@ -7,6 +7,7 @@ file's metrics, and the deviation of its outputs on real inputs.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from math import isnan
 from pathlib import Path
@@ -20,6 +21,7 @@ from torch.utils import _pytree
 from hetertrain._export.check import reason_of, run_model, without_fast_path
 from hetertrain._export.inputs import Example, tensors_of
 from hetertrain._export.processor import on_processor
+from hetertrain._export.sampling import FixedDraws
 from hetertrain._export.shipped import Deviation, ShippedGraph
 from hetertrain._export.verdict import in_float32
 from hetertrain._export.verification import Call
@@ -79,7 +81,7 @@ class FileComparer:
 
         def answer(name: str, forward: Callable[..., Any], call: Call) -> Any:
             tensors = {n: each.clone() for n, each in tensors_of(parts[name], call).items()}
-            with without_fast_path():
+            with without_fast_path(), FixedDraws() if graph.samples else nullcontext():
                 result = forward(*call[0], **call[1])
             if images := _images(tensors, result):  # A detector's file takes one at a time.
                 feeds = ({"": each if graph.takes_one(each) else each[None]} for each in images)
@@ -90,6 +92,8 @@ class FileComparer:
             outputs = graph.run(tensors)
             leaves, structure = _pytree.tree_flatten_with_path(result)
             pairs = found.deviation.add(outputs, leaves)
+            if graph.samples:  # An evaluation may average several samples.
+                outputs = graph.run(tensors, is_real=True)
             given = {index: torch.from_numpy(outputs[each]) for each, index in pairs.items()}
             if disturbs:
                 given = {index: _disturbed(each) for index, each in given.items()}

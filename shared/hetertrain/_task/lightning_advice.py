@@ -12,6 +12,7 @@ from contextlib import suppress
 from types import ModuleType
 from typing import Any
 
+from hetertrain._export.signatures import parameters_of
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.evaluation.names import direction_of
 
@@ -141,7 +142,7 @@ def _options_of(source: ModuleType, code: str) -> dict[str, object]:
 def _call(kind: type, template: str, source: ModuleType) -> str:
     """Write a constructor's call, with the data's path in ``template`` and ``...`` for gaps."""
     arguments = []
-    for name, parameter in inspect.signature(kind).parameters.items():
+    for name, parameter in parameters_of(kind).items():
         is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         if template and (location := _LOCATION.search(name)):
             used = re.findall(rf"{kind.__name__}\((.*)", _source_of(source))

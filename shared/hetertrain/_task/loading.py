@@ -14,6 +14,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+from hetertrain._export.signatures import parameters_of
 from hetertrain._task.defaults import with_defaults
 from hetertrain._task.interface import MODEL_SEED, Task
 from hetertrain._task.lightning_advice import refuse_bare_module
@@ -61,7 +62,7 @@ def make_task(task_class: type[Task], parameters: Mapping[str, Any]) -> Task:
 
 def with_parameters(task: Task, parameters: Mapping[str, Any]) -> Task:
     """Build a task again; one that its caller may have given arguments is copied instead."""
-    if not inspect.signature(type(task)).parameters:
+    if not parameters_of(type(task)):
         return make_task(type(task), parameters)
     other = copy(task)
     other.parameters = _validated(type(task), parameters)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
+from hetertrain._export.signatures import parameters_of
 from hetertrain._task.interface import MODEL_SEED, Node, Task
 from hetertrain._task.loading import make_task
 from hetertrain_core.base.errors import LayoutError, TaskError
@@ -86,7 +86,7 @@ def check_optimizer(task: Task, optimizer: object) -> None:
 
 def takes_node(build: Callable[..., object]) -> bool:
     """Tell ``model(self, node)`` from ``model(self)`` and from ``model(self, width=32)``."""
-    first = next(iter(inspect.signature(build).parameters.values()), None)
+    first = next(iter(parameters_of(build).values()), None)
     if first is None or first.kind in (first.KEYWORD_ONLY, first.VAR_KEYWORD):
         return False
     return first.name == "node" or first.default is first.empty or first.default is None

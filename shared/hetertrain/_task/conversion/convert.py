@@ -33,7 +33,7 @@ def start_from(task: Task, model: nn.Module, layout: ParameterLayout, file: Path
     arrays, metadata = read_start(file)
     old = {name: torch.from_numpy(each) for name, each in arrays.items()}
     before, now, notes = recorded_names(metadata), declared_names(task), []
-    tensors, axes = old, {}
+    tensors, axes = old, dict[str, tuple[str | None, ...]]()
     if type(task).convert_weights is not Task.convert_weights:
         state = {place.name: place.shape for place in layout.places}
         fits = now.repeat(before) and all(state.get(n) == each.shape for n, each in old.items())

@@ -10,7 +10,6 @@ attributes. It then gets the values that it got the first time, so a relative ch
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy, deepcopy
@@ -19,6 +18,8 @@ from typing import Any
 import numpy as np
 import torch
 from torch.optim import Optimizer
+
+from hetertrain._export.signatures import parameters_of
 
 KEEPS_RATES = "_hetertrain_keeps_rates"
 """An optimiser with this attribute has any rate carried over, and not only a decay."""
@@ -48,7 +49,7 @@ class Hyperparameters:
     def adopt(self, optimizer: Optimizer, schedulers: Sequence[object]) -> None:
         """Take a new optimiser, which stays as it was built until ``load`` or ``stepping``."""
         self._optimizer, self._schedulers, self._built = optimizer, schedulers, values_of(optimizer)
-        self._arguments = _USUAL.union(inspect.signature(type(optimizer).__init__).parameters)
+        self._arguments = _USUAL.union(parameters_of(type(optimizer).__init__))
         self._left_alone.add("lr")
         if any(key == "max_momentum" for _, key in self._built):
             self._left_alone |= {"momentum", "betas"}

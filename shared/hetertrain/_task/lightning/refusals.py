@@ -9,6 +9,7 @@ from itertools import pairwise
 from types import CodeType
 from typing import Any
 
+from hetertrain._export.signatures import parameters_of
 from hetertrain._task.lightning_advice import OPTIONS
 from hetertrain_core.base.errors import TaskError
 
@@ -120,7 +121,7 @@ def check_module(module: Any, ignored: Collection[str]) -> None:
         if not defines(module, hook):
             raise TaskError(f"{kind} cannot be trained: implement {hook}").data_free()
     for name in ("dataloader_iter", "optimizer_idx"):
-        if name in inspect.signature(module.training_step).parameters:
+        if name in parameters_of(module.training_step):
             raise TaskError(
                 f"{kind}.training_step takes {name}, which LightningTask does not support: "
                 f"{OWN_STEP}"
