@@ -99,7 +99,8 @@ def test_after_a_restart_old_orders_are_refused_and_the_newest_apply_again(fleet
 
     assert fleet.drive(*old) == new
     agent = fleet.run.agent
-    assert (fleet.run.part(Releases)._order, agent._parts.recording._order.number) == (None, 0)
+    assert fleet.run.part(Releases)._order == new[0], "the releases follow the stored order"
+    assert agent._parts.recording._order.number == 0
     assert agent._driver.uplink._order == new[1].number
     assert fleet.hear(*new) == new, "a replay makes the cloud send nothing"
     assert fleet.follows(new)

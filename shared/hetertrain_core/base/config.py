@@ -123,8 +123,8 @@ def given(settings_class: type[Settings], flags: Mapping[str, object], file: Pat
         origins[name] = f"flag {flag_name(name)}"
     if settings_class.is_partial:
         return Given(values, origins)
-    names = SettingNames(section, known)
-    unknown = (*names.unknown_in_file(tables, str(path)), *names.unknown_variables(environment))
+    valid = SettingNames(section, known)
+    unknown = (*valid.unknown_in_file(tables, str(path)), *valid.unknown_variables(environment))
     return Given(values, origins, tuple(map(printable, unknown)))
 
 

@@ -45,6 +45,6 @@ def best_version(name: str, history: JobResults) -> int:
         since = " that survives its rollback" * any(
             history.ancestry.is_discarded(row["version"]) for row in history.metrics(1)
         )
-        text = f"{name} has no best version{since}: name one by its number or as latest{other}"
+        text = f"{name} has no best version{since}: name one by its number{other}"
         raise conflict("nothing_measured", text)
     return version
