@@ -162,7 +162,8 @@ def compare_results(headline: Headline, new: Results, old: Results) -> Compariso
     if pool is not None:
         scale = replace(scale, perfect=float(headline.direction == "max"))
         total = sum(trials[node] for node in nodes)
-        pooled = scale.pair(*pool.values()[:2], total, NODE_NOISE / sqrt(len(nodes)))
+        value, before = pool.values()
+        pooled = scale.pair(value, before, total, NODE_NOISE / sqrt(len(nodes)))
         ours, theirs = ours | dict.fromkeys(parts[0], nan), theirs | dict.fromkeys(parts[1], nan)
     repaired = [n for n in ours if n not in theirs and old[n].is_non_finite(name)]
     return Comparison(scale, pairs, pooled, nodes, [n for n in theirs if n not in ours], repaired)

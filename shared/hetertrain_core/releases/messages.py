@@ -8,7 +8,7 @@ from typing import Annotated
 from pydantic import Field
 
 from hetertrain_core.protocol.exchanges.files import FileName
-from hetertrain_core.protocol.frames import Message, Payload, message
+from hetertrain_core.protocol.frames import SPARSE, Message, Payload, message
 from hetertrain_core.protocol.messages import RELEASES_MAX, Certificate, Count, Name, Signature
 from hetertrain_core.releases.release import FILES_MAX, MANIFEST_BYTES_MAX
 
@@ -118,6 +118,8 @@ class Alternatives(Message):
     signed bytes begin with ``hetertrain retry``, a space and that number instead of ``hetertrain
     release``. A vehicle forgets its own rollback if the number is greater than any before, and
     never forgets a ``Recall``."""
-    unproven: Annotated[tuple[FileName, ...], Field(max_length=RELEASES_MAX)] = ()
+    unproven: Annotated[tuple[FileName, ...], Field(max_length=RELEASES_MAX)] = field(
+        default=(), metadata=SPARSE
+    )
     """Releases for which the fleet has too little evidence. The vehicle keeps comparing such a
     release with its predecessor after its canary period."""

@@ -28,6 +28,7 @@ from hetertrain_lab.demo.proxy import ShapingProxy
 from tests.support.processes.pair import Pair
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.mute_broker import MuteBroker
+from tests.support.servers.paho_loop import turn_loop
 from tests.support.servers.websocket_proxy import WebSocketProxy
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -227,7 +228,7 @@ def test_a_connection_leaves_no_session_and_resumes_none(broker: Mosquitto) -> N
         found: list[bool] = []
         client.on_connect = lambda _client, _data, flags, *_: found.append(flags.session_present)
         client.connect(broker.host, broker.port, clean_start=False, properties=expiry)
-        wait_until(lambda: client.loop(0.1) or found, "the broker's answer")
+        wait_until(lambda: turn_loop(client) or found, "the broker's answer")
         client.subscribe("versions", qos=1)
         client.publish("versions", b"old", qos=1)
         client.disconnect()
