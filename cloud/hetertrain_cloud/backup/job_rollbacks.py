@@ -16,7 +16,7 @@ def later_rollbacks(old: Connection, backup: Connection) -> dict[str, list[Json]
     query = select(AuditEntry.object, AuditEntry.action, AuditEntry.after).filter_by(kind="job")
     found = defaultdict[str, list[Json]](list)
     for job, action, after in old.execute(query.where(is_later).order_by(AuditEntry.number)):
-        if (target := (after or {}).get("rollback_to")) is None:
+        if after is None or (target := after.get("rollback_to")) is None:
             continue
         if action != "version_rollback_failed":
             found[job].append(after)
