@@ -95,7 +95,7 @@ def read_old_state(
         with closing(_open(settings, place, scratch)) as database, database.read() as transaction:
             old = transaction.connection()
             _check_continues(old, backup)
-            state = {model: _rows(old, model) for model in (*_ACCESS, Release, Job)}
+            state: OldState = {model: _rows(old, model) for model in (*_ACCESS, Release, Job)}
             rollbacks = later_rollbacks(old, backup)
             for name, job in state[Job].items():
                 job["rollbacks"] = rollbacks.get(name, [])

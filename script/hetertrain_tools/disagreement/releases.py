@@ -75,7 +75,7 @@ def _course(rng: np.random.Generator, frames: Values, case: Case) -> Course:
         records.append(car.heartbeat()[NEW])
         if not car.is_comparing:
             break
-    return Course(records, 0.0)
+    return Course(records, 0.0, iter(()), [])
 
 
 if __name__ == "__main__":
