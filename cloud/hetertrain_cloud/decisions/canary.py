@@ -132,8 +132,6 @@ def missing_evidence(rule: WatchRule, records: Mapping[str, ReleaseRecord], num_
     """
     if _are_few(results := comparisons(rule, records), records):
         return ""
-    if num_more and len(results) < OUTVOTING_VEHICLES:
-        return f"a third vehicle must compare it, because {len(results)} can have broken sensors"
     # An absurd error on a single vehicle is outvoted, like any single failure.
     absurd = {
         node
@@ -141,20 +139,24 @@ def missing_evidence(rule: WatchRule, records: Mapping[str, ReleaseRecord], num_
         if rule.worse * each.contrast > contrast_of(BROKEN_FACTOR, 1.0)
         if each.side or records[node].is_against
     }
+    if num_more and len(results) - len(absurd) < OUTVOTING_VEHICLES:
+        return "a third vehicle must compare it, because two can have broken sensors"
     used = best_evidence({n: each for n, each in results.items() if n not in absurd}).values()
     if (found := fleet_difference(used)).old is None:
         return ""
     counts = [each.counts for each in used if each.counts]
     if counts and not any(new.hits or old.hits for new, old in counts):
         return f"no vehicle has had a true positive for {rule.metric} yet"
-    limits = far_worse(rule.metric, found.old, rule.worse, PROOF_FACTOR), rule.limit_for(found.old)
-    limit = max(rule.worse * contrast_of(each, found.old) for each in limits)
-    # Broken sensors can hide a bad model, so vehicles on which it is clearly bad must be few.
-    num_harmed = sum(rule.worse * e.side > 0 and rule.worse * e.contrast > limit / 2 for e in used)
+    old = found.old or float(rule.worse > 0)  # The median vehicle may have made no error.
+    limits = far_worse(rule.metric, old, rule.worse, PROOF_FACTOR), rule.limit_for(old)
+    limit = max(rule.worse * contrast_of(each, old) for each in limits)
+    # Two broken sensors can hide a bad model, so they outvote no vehicle on which it is bad.
+    harmed = (e for e in used if rule.worse * e.side > 0 and rule.worse * e.contrast > limit / 2)
+    num_harmed = sum(not rule.allows(each.value, each.active) for each in harmed)
     # Few events may show no difference by luck. Twice the error would have at least this noise.
     least = sqrt(limit / sum(max(new.size, old.size) for new, old in counts)) if counts else 0.0
     is_excluded = rule.worse * found.contrast + NOISE_ERRORS * max(found.noise, least) <= limit
-    if is_excluded and num_harmed <= WORSE_SHARE_MAX * len(used):
+    if is_excluded and (not num_harmed or len(used) - num_harmed >= OUTVOTING_VEHICLES):
         return ""
     return f"twice the old error is not yet excluded: {_describe(rule, found, used)}"
 

@@ -31,6 +31,8 @@ SCORE_MIN, NOISY_ERROR_MIN = 0.1, 0.13
 which the noise of a graded score does."""
 OPEN_SHARE = 0.03
 """A maximised metric without a known perfect value may fall by this share, or by chance."""
+GRADED_SHARE, GRADED_POINTS = 0.03, 0.01
+"""A score that is no share of the examples may never fall by more than the larger of these."""
 EXAMPLES_ASSUMED = 100
 """For a task that does not report their number."""
 EXAMPLES_MIN = 20
@@ -145,18 +147,21 @@ def worsening(
         return inf
     scale = ErrorScale.of(headline, [(before, examples)])
     unit, error, num = scale.perfect or 1.0, abs(scale.error(before)), examples or EXAMPLES_ASSUMED
-    # A score such as an mAP counts no examples, so their number would overstate its noise.
-    if scale.is_counted and isclose(count := error / unit * num, round(count), abs_tol=1e-3):
+    count, least = error / unit * num, -inf
+    if scale.is_counted and isclose(count, round(count), abs_tol=1e-3):
         noise = unit * sqrt(CHANGED_SHARE * count + 1) / num
     else:
         noise = max(error, NOISY_ERROR_MIN * scale.perfect) * sqrt(CHANGED_SHARE / num)
+        if headline.direction == "max" and 0 <= before <= unit:
+            # A score such as an mAP counts no examples, so their number overstates its noise.
+            least = (before - after) / max(GRADED_SHARE * before, GRADED_POINTS * unit)
     share = TOLERANCE - 1
     if headline.direction == "max" and not scale.perfect:
         share, noise = max(OPEN_SHARE, sqrt(CHANGED_SHARE / num)), 0.0
     elif scale.perfect and error:  # A tenth of a low score's error would be much of the score.
         share *= min(1.0, max(abs(before), SCORE_MIN * unit) / error)
     found = difference_of([Pair(scale.error(after), scale.error(before), noise)])
-    return found.contrast / (contrast_of(1 + share, 1.0) + found.radius)
+    return max(least, found.contrast / (contrast_of(1 + share, 1.0) + found.radius))
 
 
 def refusals_of(

@@ -137,8 +137,9 @@ class Comparison:
         """Return the difference of the errors, beside the two values of the metric itself."""
         pairs = [self.pooled] * self.has_events if self.pooled else [*self._floored().values()]
         found = difference_of(pairs)
-        # A few drives differ more than the number of their examples suggests.
-        radius = max(found.radius, NOISE_ERRORS * found.scatter)
+        # A few drives differ more than the number of their examples suggests. Of two nodes, the
+        # interval reaches just to each.
+        radius = max(found.radius, (NOISE_ERRORS if len(pairs) > 2 else 1) * found.scatter)
         found = replace(found, radius=radius, vehicles=len(self.nodes), failing=len(self.lost))
         if found.new is None or found.old is None:
             return found

@@ -235,7 +235,7 @@ def _check_interface(
     """
     with plane.database.read() as transaction:
         replaced = in_use(line_of(transaction, release.model), release.labels)
-    warnings = []
+    warnings, is_known = [], False
     for old in replaced:
         manifest = Manifest.model_validate_json(old.manifest)
         found = [
@@ -244,13 +244,15 @@ def _check_interface(
         ]
         has_other_windows = declared != manifest.input
         if not (found or has_other_windows):
+            # A release under way has brought this interface, so the older ones refuse nothing.
+            is_known |= old.labels.items() <= release.labels.items()
             continue
         text = f"its interface differs from that of {old.name}: {first_of(found, 4)}"
         text = text if found else f"it reads its signals in another way than {old.name}"
-        if has_other_windows and release.origin.is_shadow:
+        if has_other_windows and release.origin.is_shadow and not is_known:
             advice = "A shadow must run on the same windows, so leave out --shadow"
             raise conflict("other_interface", f"{text}. {advice}")
-        if found and not release.origin.other_interface:
+        if found and not (release.origin.other_interface or is_known):
             advice = "If that is intended, give --other-interface"
             raise conflict("other_interface", f"{text}. {WHO_WAITS}. {advice}")
         canary = _effect_on_canary(release, old, has_other_signals=has_other_windows)

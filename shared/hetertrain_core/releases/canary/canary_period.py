@@ -393,7 +393,9 @@ class CanaryPeriod(BaseModel):
         is_stale = lag_seconds > max(self.paired_seconds, min(QUIET_SECONDS_MIN, rule.seconds))
         is_rare = self.means.get(rule.metric, Mean()).num > PATIENCE * reports_min
         is_rare &= self.pairs.num < reports_min and self.measured_seconds > PATIENCE * rule.seconds
-        return bool(self.is_good) or not (is_stale or is_rare)
+        sent = Paired.from_bytes(bytes.fromhex(self.shown))
+        has_passed_by_them = bool(self.is_good) and not (sent and sent.is_unpaired)
+        return has_passed_by_them or not (is_stale or is_rare)
 
     def _unpaired(self, rule: WatchRule, before: CanaryPeriod) -> Paired:
         """Compare the reports with the previous release's, or counts with a fixed limit."""

@@ -329,3 +329,29 @@ def test_a_vehicle_is_asked_to_go_on_only_if_it_has_stopped_too_soon(hours, nois
     fleet.step()
     order = assigned_releases("car-0", {}, [fleet.rollout], {DIGEST: fleet.records["car-0"]})
     assert order.unproven == [fleet.rollout] * is_asked
+
+
+def failed_at(ratio):
+    return paired(ratio, 6) | NAN | {"why": f"mae is {ratio}, asked for is <= 1.4"}
+
+
+def test_three_sound_cars_outvote_one_that_has_failed():
+    assert Fleet(4, **DEFAULT).add(1, failed_at(1.8)).add(3, paired(1, 6)).step() == "complete"
+
+
+def test_an_absurd_error_is_not_the_third_comparison():
+    fleet = Fleet(4, **DEFAULT).add(2, paired(1, 6)).add(1, failed_at(6))
+    assert fleet.step() == "rolling_out"
+
+
+def test_a_release_that_meets_a_lenient_rule_completes():
+    fleet = Fleet(3, "mae <= 1.5 * current for 2h").add(3, paired(1.45, 6, noise=0.001))
+    assert fleet.step() == "complete"
+
+
+def test_cars_without_any_error_hold_up_no_release():
+    def both(error):
+        own = Paired(error, error, error / 50, 6 * 3600, 100)
+        return {"is_good": True, "recent": NO_WINDOW + own.to_bytes()}
+
+    assert Fleet(3, **DEFAULT).add(2, both(0.0)).add(1, both(0.01)).step() == "complete"

@@ -100,6 +100,8 @@ def test_a_model_that_fails_on_most_cars_is_worse_but_not_one_that_fails_on_one(
             for car, each in enumerate(values)
         }
 
+    two = compare_results(HEADLINES["mae"], results([2.0, 5.0]), results([1.0, 1.0]))
+    assert two.difference().is_worse(), "two cars that differ in how much worse it is agree"
     old, nan = results([1.0] * 4), float("nan")
     for new, is_worse in (([nan, nan, nan, 1.0], True), ([nan, 1.0, 1.0, 1.0], False)):
         found = compare_results(HEADLINES["mae"], results(new), old)

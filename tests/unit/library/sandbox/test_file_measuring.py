@@ -196,6 +196,8 @@ def test_a_format_that_cannot_be_run_is_not_cleared_by_a_sound_graph(files, meas
         ("map_50", "max", 98.24, 86.55, 60, True),
         ("map_50", "max", 85.95, 77.91, 60, True),
         ("map_50", "max", 98.24, 96.0, 60, False),
+        ("map_50", "max", 0.413, 0.27, 60, True),
+        ("map_50", "max", 0.11, 0.0, 60, True),
         ("map_50", "max", 0.35, 0.29, 5000, True),
         ("map_50", "max", 0.02, 0.015, 5000, False),
         ("reward", "max", -3.0, -3.5, 1000, True),

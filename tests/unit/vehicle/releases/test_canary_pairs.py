@@ -69,6 +69,14 @@ def test_pairs_go_on_while_the_cloud_lacks_evidence_even_after_a_power_cut(tmp_p
     assert find_release(car.folder).shadow() is None
 
 
+def test_pairs_that_stopped_early_do_not_return_when_the_cloud_asks_for_more(tmp_path):
+    car = Canary(tmp_path).activate()
+    car.steps(25, 1.0, 1.0, seconds=2)
+    assert sent(car.steps(24, 1.0)).reference is Reference.EARLIER_DRIVES
+    car.order(car.second, Alternatives(unproven=(car.new,)))
+    assert sent(car.steps(3, 1.0)).reference is Reference.EARLIER_DRIVES
+
+
 @pytest.mark.parametrize(("ratio", "kept"), [(1.2, 2), (2.0, 1)])
 def test_without_a_link_only_a_gross_miss_is_rolled_back_in_mild_weather(tmp_path, ratio, kept):
     car = Canary(tmp_path).activate()

@@ -62,6 +62,10 @@ def check_better(
     _check_no_orphan(job, [each for each in replaced if each not in releases])
     others = [each for each in replaced if each.version != version or each not in releases]
     covering = [each for each in replaced if each.labels.items() <= labels.items()]
+    first = code_at(history).first_version
+    if any(each in releases and each.version >= first for each in covering):
+        # An operator has released the present code, whose task cannot evaluate the earlier models.
+        others = [each for each in others if each not in releases or each.version >= first]
     if covering and not others:
         text = f"the best version, {version}, is already released as {covering[0].name}"
         raise conflict("already_released", text)

@@ -155,7 +155,7 @@ def _must_return_first(rollout: Rollout, earlier: Sequence[Rollout], vehicle: _V
                 return runs_unproven
             if not own.is_against:
                 is_unable = own.state == Standing.REFUSED or own.is_declined or own.is_failing
-                return runs_unproven and not is_unable
+                return runs_unproven and not (is_unable or own.is_late or own.lacks_signal)
     return False
 
 

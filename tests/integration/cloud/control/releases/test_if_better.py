@@ -107,6 +107,10 @@ def test_models_of_different_code_are_not_compared(rounds):
     assert attempt(rounds) == "not_comparable"
     assert "--if-better" not in advised()
 
+    rounds.release("rolling_out")  # By hand, and without enough evidence to complete.
+    rounds.play(12, {12: [0.05] * 4, 9: [0.1] * 4})
+    assert attempt(rounds).startswith("version 12 is 50% better than fleet-2")
+
 
 def test_what_needs_an_operator_is_told_from_what_needs_time(rounds):
     name = rounds.release("unsigned")

@@ -226,6 +226,9 @@ def test_a_job_needs_the_same_consent_for_another_meaning_of_its_own_model(jobs,
     exports(units=["degC", "°/s"], target=ahead | {"unit": "celsius"})
     respelt = jobs.release("fleet --version 7")
     assert (respelt["interface"], respelt["input"]) == (first["interface"], first["input"])
+    exports(rate=2)
+    assert jobs.run("release create fleet --version 7 --other-interface").code == 0
+    assert jobs.run("release create fleet --version 7").code == 0, "one under way has that rate"
 
 
 def test_a_group_that_gets_worse_is_named_and_can_block_the_release(jobs):

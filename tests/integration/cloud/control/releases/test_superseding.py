@@ -106,8 +106,9 @@ def test_without_a_complete_release_cars_fall_back_to_the_superseded_one_as_anno
 
 
 @pytest.mark.slow
-def test_a_car_whose_application_cannot_run_the_complete_release_gets_the_new_one(bench):
-    fleet = Fleet(bench, 1)
+@pytest.mark.parametrize("first", [None, {"classes": ["loud"]}])
+def test_a_car_whose_application_cannot_run_the_complete_release_gets_the_new_one(bench, first):
+    fleet = Fleet(bench, 1, interface=first)
     (car,) = fleet.cars.values()
     fleet.release(RULE, {"classes": ["calm"]}, share=1)
     (car.folder / "interfaces.json").write_text(json.dumps([{"classes": ["calm"]}]))
