@@ -355,3 +355,8 @@ def test_cars_without_any_error_hold_up_no_release():
         return {"is_good": True, "recent": NO_WINDOW + own.to_bytes()}
 
     assert Fleet(3, **DEFAULT).add(2, both(0.0)).add(1, both(0.01)).step() == "complete"
+
+
+def test_a_lenient_default_rule_does_not_lower_the_evidence_that_is_needed():
+    fleet = Fleet(3, "f1 >= 0.6 * current for 2h", has_default_rule=True)
+    assert fleet.add(3, counted((14, 14), (16, 8))).step() == "rolling_out"

@@ -16,6 +16,7 @@ from hetertrain_cloud.decisions.canary import (
     judge_stage,
     missing_evidence,
 )
+from hetertrain_cloud.decisions.default_rule import for_pairs
 from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_core.evaluation.influence import CROWD_NODES
 from hetertrain_core.releases.canary.canary_period import EARLY_ERRORS, EARLY_NOISE_MIN
@@ -136,6 +137,8 @@ class RolloutStage:
             return found
         # Whoever has chosen a rule has also accepted that half of the vehicles end its stage.
         num_more = self.rollout.num_vehicles - sum(map(_has_answered, self._all_records.values()))
+        # A default rule's factor is a guess from few events, and may allow over twice the error.
+        rule = for_pairs(rule) if is_default else rule
         why = missing_evidence(rule, self.records, max(num_more, 0) * is_default)
         return Judgement(None, why) if why else found
 
