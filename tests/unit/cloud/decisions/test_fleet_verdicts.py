@@ -359,4 +359,4 @@ def test_cars_without_any_error_hold_up_no_release():
 
 def test_a_lenient_default_rule_does_not_lower_the_evidence_that_is_needed():
     fleet = Fleet(3, "f1 >= 0.6 * current for 2h", has_default_rule=True)
-    assert fleet.add(3, counted((14, 14), (16, 8))).step() == "rolling_out"
+    assert fleet.add(3, counted((8, 4), (8, 4))).step() == "rolling_out"
