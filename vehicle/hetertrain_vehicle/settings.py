@@ -61,7 +61,7 @@ class VehicleSettings(SignalSettings, BrokerSettings):
     is_strict: ClassVar[bool] = True
 
     job: str = Field(
-        "", description="the only job to work on; unset: the control plane assigns one"
+        "", description="the only job to work on. By default, the control plane assigns one"
     )
     accept_jobs: tuple[str, ...] = Field(
         ("*",), description="jobs that the control plane may assign, as patterns with * and ?"

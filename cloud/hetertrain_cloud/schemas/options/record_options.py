@@ -101,8 +101,8 @@ class RecordOptions(BaseModel):
         None,
         ge=0,
         le=3650,
-        description="in a private job, how long each vehicle records before it spends privacy "
-        "budget; unset: 3, or longer for a high min_seconds or min_trips",
+        description="how many days each vehicle of a private job records before it spends privacy "
+        "budget. The default is three, or more if min_seconds or min_trips is high",
     )
     thin: bool = Field(
         True,

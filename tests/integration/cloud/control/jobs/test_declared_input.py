@@ -109,8 +109,8 @@ def test_recording_follows_the_job_and_a_manifest_its_version(bench, create, mon
     monkeypatch.setattr(releases, "TASK", "declaring:Forecast")
     releases.keep_versions(bench, 3)
     assert change(client, parameters={"target": "Oil"}).json()["code"] == "model_unfit"
-    anew = change(client, parameters={"target": "Oil"}, generation=1)
-    (warning,) = anew.json()["model_warnings"]
+    changed = change(client, parameters={"target": "Oil"}, generation=1)
+    (warning,) = changed.json()["model_warnings"]
     assert "also need Heat" in warning
     assert (plan(bench).signals, plan(bench).min_trips) == (("Speed", "Oil", "Heat"), 9)
 
