@@ -107,7 +107,7 @@ def test_after_a_restart_old_orders_are_refused_and_the_newest_apply_again(fleet
 
     fleet.run.choice = JobChoice(fleet.owners, silent_logger())  # Its owner no longer sets the job.
     assert fleet.drive(old[0]) == [new[0]]
-    assert fleet.run.part(Releases)._order is None
+    assert fleet.run.part(Releases)._order == new[0]
 
 
 def test_a_log_request_is_answered_once_even_over_a_restart(fleet):

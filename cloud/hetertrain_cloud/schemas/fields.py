@@ -34,9 +34,7 @@ class Body(BaseModel):
     """Base of what clients send and get: nothing unknown, and no type taken for another."""
 
     # Before 2.10, pydantic warns of every field named model_*, unless no namespace is protected.
-    model_config = ConfigDict(
-        extra="forbid", strict=True, hide_input_in_errors=True, protected_namespaces=()
-    )
+    model_config = ConfigDict(extra="forbid", strict=True, hide_input_in_errors=True)
 
     @classmethod
     def of(cls, row: object, **more: object) -> Self:

@@ -240,6 +240,13 @@ def make_old(database: Database) -> None:
         for column in ("recent", "recent_at", "is_unchecked", "paired", "codes", "relayed_by"):
             transaction.execute(text(f"ALTER TABLE release_verdict DROP {column}"))
         added = "earlier_code assigned_code code_failure excluded included yields yields_at"
-        for column in (*added.split(), "declaration", "parent", "tally", "libraries"):
+        for column in (
+            *added.split(),
+            "declaration",
+            "parent",
+            "tally",
+            "libraries",
+            "last_rollback",
+        ):
             transaction.execute(text(f"ALTER TABLE job DROP COLUMN {column}"))
         transaction.execute(text("UPDATE alembic_version SET version_num = '0008'"))

@@ -212,7 +212,7 @@ def test_an_equivalent_build_counts_in_an_extra_and_in_a_bundle(task):
     install(task, "opencv_python_headless")
     needed, versions = declared_libraries(task)[0], {"hetertrain": "1"}
     assert unmet(needed, replace(this_machine(), distributions=versions))
-    versions["onnxruntime-gpu"] = "1.24"
+    versions["onnxruntime-gpu"] = "1.24.1"
     assert not unmet(needed, replace(this_machine(), distributions=versions))
 
 

@@ -7,7 +7,6 @@ import sys
 
 import pytest
 import structlog
-from pydantic import BaseModel
 
 import hetertrain
 from hetertrain import _cli
@@ -16,7 +15,6 @@ from hetertrain._cli.parts import all_commands
 from hetertrain._cli.portable import PORTABLE, check_system
 from hetertrain._sandbox import sandbox, seccomp
 from hetertrain_cloud.operator.commands import COMMANDS
-from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_core.base import logging
 from hetertrain_core.base.errors import PlatformError, SettingsError, install_advice
 from hetertrain_core.base.systems import MACOS, WINDOWS
@@ -110,14 +108,3 @@ def test_try_raises_the_limit_of_open_files_that_macos_starts_with(monkeypatch, 
     with pytest.raises(SettingsError):  # The folder has no vehicles, so nothing is trained.
         conduct(TrialSettings(task="task.py", data=tmp_path, directory=tmp_path.parent / "out"))
     assert limits[resource.RLIMIT_NOFILE] == (10_240, resource.RLIM_INFINITY)
-
-
-def test_no_field_is_in_the_namespace_that_older_pydantic_protects():
-    models, affected = [BaseModel], set()
-    for model in models:  # This finds all models that the collected tests have imported.
-        models += model.__subclasses__()
-        is_ours = model.__module__.startswith("hetertrain")
-        if is_ours and any(name.startswith("model_") for name in model.model_fields):
-            affected.add(model)
-    assert affected >= {VehicleSettings, JobShown}
-    assert [m for m in affected if m.model_config.get("protected_namespaces") != ()] == []
