@@ -1,7 +1,5 @@
 """Commands of the cloud."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from contextlib import closing

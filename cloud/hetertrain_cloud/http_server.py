@@ -3,8 +3,6 @@
 uvicorn's default parser buffers a head of any size, and neither of its parsers has a deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

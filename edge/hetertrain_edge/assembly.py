@@ -1,7 +1,5 @@
 """Puts a gateway together from its driver and its form's relays, for a process or the simulator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """What a gateway's doctor looks at: the node itself, and the links to the cloud and to its cell."""
 
-from __future__ import annotations
-
 from hetertrain._cli.doctor.checks_link import link_check
 from hetertrain._cli.doctor.checks_node import node_checks
 from hetertrain._cli.doctor.run import DoctorCheck

@@ -1,7 +1,5 @@
 """Commands of the edge gateway."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The files and flags through which a shard and its gateways talk to each other."""
 
-from __future__ import annotations
-
 EMPTY_FILE = "empty"
 """In the folder of a gateway that ended without a backlog."""
 DRAINING, OWES_NEWS, CHECK_IN = 1, 2, 4

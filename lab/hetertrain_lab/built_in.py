@@ -1,7 +1,5 @@
 """What the lab's own tasks share."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 

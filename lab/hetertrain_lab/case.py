@@ -1,7 +1,5 @@
 """What a model is asked at work in a vehicle, for people to look at."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Commands of the lab."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

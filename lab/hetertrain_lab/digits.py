@@ -6,8 +6,6 @@ to the nodes by labels: for each digit, the nodes' portions are drawn from a Dir
 function of the labels ``of`` and ``alpha``, so that every process makes the same one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import suppress

@@ -12,8 +12,6 @@ with more nodes than trips shares out each class's windows instead. Whatever tak
 ``TaskError`` where its labels name no share.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache, lru_cache

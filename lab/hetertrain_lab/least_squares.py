@@ -4,8 +4,6 @@ A node nearly solves it within one update, and all nodes find about the same sol
 counts twice therefore overshoots at once, which makes this the hardest test of stability.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 

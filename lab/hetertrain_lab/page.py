@@ -1,7 +1,5 @@
 """What the lab's pages are made of: plots, tables, and one HTML file without external parts."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Sequence
 from html import escape

@@ -6,8 +6,6 @@ touches them), integer arrays are counters, and what a pattern of ``local`` name
 Arrays are laid out by name, because a file does not keep their order.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path

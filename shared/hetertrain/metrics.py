@@ -21,8 +21,6 @@ Example:
     <rmse 2>
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from copy import copy
 from math import inf, nan

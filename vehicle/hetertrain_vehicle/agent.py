@@ -5,8 +5,6 @@ clock. It never trains and never imports torch. Each duty beside training is a `
 ``assembly.parts`` lists them.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from hetertrain_core.base.errors import TrainError

@@ -1,7 +1,5 @@
 """Commands of the vehicle."""
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import signal

@@ -1,7 +1,5 @@
 """Which entries of a vehicle's folder the agent writes. An owner may keep others there."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -10,8 +10,6 @@ The cloud sees when a frame leaves. Events come at times that depend on the vehi
 that sends frames belongs in ``check`` unless it has a timer of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from math import inf

@@ -1,7 +1,5 @@
 """Lets other processes see the settings of the running agent, which may come from its flags."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 from hetertrain._data.live.settings import PUBLISHED, publish, published

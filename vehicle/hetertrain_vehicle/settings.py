@@ -1,7 +1,5 @@
 """What can be set for one vehicle."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from pathlib import Path

@@ -4,8 +4,6 @@ The service and the simulator both use this assembly, so an option that is read 
 ``EvaluationSetup``, takes effect in both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial

@@ -6,8 +6,6 @@ released with it at once. Nothing counts until the history notes the change: aft
 made again.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from hetertrain_cloud.evaluation.files import ModelFiles

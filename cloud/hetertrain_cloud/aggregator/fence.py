@@ -4,8 +4,6 @@ On one machine there is none: the lock on the job's folder does that. ``cluster.
 for supervisors that share no disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -2,8 +2,6 @@
 must not keep the API or an aggregator from its work.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from pathlib import Path

@@ -2,8 +2,6 @@
 their own. A file has no code, so only nodes evaluate its versions, and torch is not loaded.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace

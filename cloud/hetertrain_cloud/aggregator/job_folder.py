@@ -1,7 +1,5 @@
 """Prepares a job's folder for this release: joins ``storage.upgrade`` to the job's stores."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

@@ -5,8 +5,6 @@ records give the same versions bit for bit. A restart does so with the newest ch
 replay with the oldest.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict

@@ -5,8 +5,6 @@ existed has never asked its vehicles for class shares or batch statistics, so it
 This is noted in the job's folder, because an aggregator also runs without a control plane.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ shares a row every ``GATHER_SECONDS``, with its count, so that a flood costs lit
 ``ROWS_MAX`` rows are kept.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import OrderedDict
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ With ``keep_journal`` that is the whole job; else the last few synchronisations.
 one moment's journal, so it may run beside the aggregator.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import Counter
 from collections.abc import Iterator

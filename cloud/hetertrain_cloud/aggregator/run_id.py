@@ -5,8 +5,6 @@ old versions that somebody sends again. A name begins with the time, so that nam
 disk is lost, and is compared with all names that are known, since a clock can go back.
 """
 
-from __future__ import annotations
-
 import re
 
 from hetertrain_core.protocol.code_mark import MARK_PATTERN, code_mark

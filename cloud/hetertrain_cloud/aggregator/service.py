@@ -4,8 +4,6 @@ evaluates its versions.
 One thread takes events from one mailbox.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Collection

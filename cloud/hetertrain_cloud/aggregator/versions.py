@@ -6,8 +6,6 @@ passes the result to ``recover``. It writes what that returns into its journal o
 then calls ``end_recovery``.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

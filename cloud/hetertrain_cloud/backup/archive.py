@@ -4,8 +4,6 @@ The first member is the ``ArchiveHeader``. The last has the SHA-256 of all befor
 ``sha256sum``; an archive without it is truncated.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

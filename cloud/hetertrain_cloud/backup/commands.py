@@ -1,7 +1,5 @@
 """``hetertrain backup``, ``restore`` and ``cloud replace-key-holder``; cheap to import."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -4,8 +4,6 @@ The control plane is pinned first, then each job in turn. So a version that the 
 promoted or released is never newer than its job's folder in the archive.
 """
 
-from __future__ import annotations
-
 import fcntl
 import io
 import os

@@ -1,7 +1,5 @@
 """The rollbacks of jobs that a restore must repeat, because they were made after the backup."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

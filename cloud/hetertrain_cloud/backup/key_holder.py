@@ -3,8 +3,6 @@
 ``hetertrain_cloud.key_holder.own_key_holder`` says what may be kept of it, and why.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from cryptography.hazmat.primitives import serialization

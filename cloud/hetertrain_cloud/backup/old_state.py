@@ -5,8 +5,6 @@ Without that state, the operator names what was revoked, and no token is trusted
 may be of any release, so only the columns that they have are used.
 """
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Collection, Mapping

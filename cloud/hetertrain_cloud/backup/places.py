@@ -1,7 +1,5 @@
 """Where an installation's state is, for both directions."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -5,8 +5,6 @@ definitions come from the server's catalogue, and the rows by COPY. Owners, gran
 administrator's, and are left out. A test compares a copy with its original by ``pg_dump``.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, cast

@@ -10,8 +10,6 @@ and skips what is in place: a file with the same content, and a database whose a
 very restore. Nothing is overwritten, and only the folder for unpacking is deleted.
 """
 
-from __future__ import annotations
-
 import errno
 import filecmp
 import secrets

@@ -4,8 +4,6 @@
 releases have. ``take_up`` runs when the cloud next starts, on the current schema.
 """
 
-from __future__ import annotations
-
 import secrets
 import sqlite3
 from contextlib import closing, suppress

@@ -6,8 +6,6 @@ and after all is pinned, the pins show what a kill at that instant would have le
 recovers from that. Pinning copies nothing, so even a busy job soon leaves a gap for it.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

@@ -10,8 +10,6 @@ Validation would refuse a newer cloud's fields, states and limits, so nothing is
 Whatever a command signs or trusts therefore needs a check of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import fields, is_dataclass

@@ -1,7 +1,5 @@
 """A route of the API, and a request for it. Both carry the type of the response."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 

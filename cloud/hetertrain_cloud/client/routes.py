@@ -4,8 +4,6 @@
 server's method, path and response model.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from hetertrain_cloud import schemas

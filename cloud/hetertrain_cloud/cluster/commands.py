@@ -1,7 +1,5 @@
 """``hetertrain migrate``; cheap to import."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from contextlib import closing

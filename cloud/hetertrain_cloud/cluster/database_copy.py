@@ -1,7 +1,5 @@
 """Copies the control plane's database of any release into an empty PostgreSQL, and compares it."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from collections.abc import Callable, Iterable, Iterator

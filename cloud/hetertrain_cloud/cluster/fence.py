@@ -4,8 +4,6 @@ One confirms the lease and sends (``fenced_link``), one publishes history, and o
 training goes on while the bucket is slow or away, and stops while the database is.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

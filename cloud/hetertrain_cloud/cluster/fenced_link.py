@@ -5,8 +5,6 @@ frames wait, and after ``HOLD_SECONDS`` new ones are dropped as on a broken conn
 their updates, and ask for the versions that they have missed.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The server of files for a shared store: it serves from the cache, which a thread fills."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

@@ -6,8 +6,6 @@ one rebuilds the history from the database, and rolls back to the newest checkpo
 the version after the last that can have been broadcast.
 """
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import sqlite3

@@ -5,8 +5,6 @@ no row. Only the job's folder can take the lease: each holder writes a random cl
 and then into the row, so of two copies of a volume the one that took it last keeps it.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ The supervisor's thread calls all of it. What needs the bucket is a *background 
 of its own while the job has no aggregator.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time

@@ -9,8 +9,6 @@ only what is missing. Everything is read back and compared. The source is only r
 converting is converted in a copy.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import re

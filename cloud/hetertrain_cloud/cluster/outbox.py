@@ -5,8 +5,6 @@ publisher copies those rows as they are by then, so a repetition does no harm, a
 inherit every bound of the job's own. A store on one machine has neither triggers nor outbox.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import defaultdict
 from collections.abc import Iterator

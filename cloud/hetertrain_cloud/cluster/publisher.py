@@ -1,7 +1,5 @@
 """Copies a job's history to the shared database, and its models to the bucket, under its lease."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterable, Mapping

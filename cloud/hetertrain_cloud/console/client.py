@@ -1,7 +1,5 @@
 """Calls of the API in the name of whoever looks at a page: the same application, in process."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import httpx2

@@ -5,8 +5,6 @@ one. Here the browser (``static/connection.js``) numbers its events, repeats the
 confirmed, and reports when it leaves. This relies on NiceGUI's internals.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence

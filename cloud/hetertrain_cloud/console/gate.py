@@ -6,8 +6,6 @@ the policy of each page (CSP level 3) allows scripts by a nonce that is new each
 to be evaluated.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The shell commands with which a node joins, for each way in which it can be installed."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass, field
 

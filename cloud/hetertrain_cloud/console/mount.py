@@ -1,7 +1,5 @@
 """NiceGUI's application under the control plane's, behind the gate."""
 
-from __future__ import annotations
-
 from fastapi import FastAPI, Request
 from nicegui import app as pages
 from nicegui import ui

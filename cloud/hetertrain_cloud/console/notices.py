@@ -3,8 +3,6 @@
 NiceGUI's own pages for these need scripts that the console's policy forbids, and so stay blank.
 """
 
-from __future__ import annotations
-
 from string import Template
 
 from fastapi import Request

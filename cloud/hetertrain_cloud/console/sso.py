@@ -1,7 +1,5 @@
 """The browser's part of single sign-on: the redirect to the provider, and the way back."""
 
-from __future__ import annotations
-
 import html
 import re
 from urllib.parse import urlencode

@@ -4,8 +4,6 @@ A screen's builder gets a ``View``: the API in the viewer's name, what the addre
 ways to keep a screen up to date, to change something and to say how that went.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from urllib.parse import urlencode

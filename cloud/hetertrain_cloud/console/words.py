@@ -1,7 +1,5 @@
 """How the console says things: sizes, rates and durations with their units, and sentences."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

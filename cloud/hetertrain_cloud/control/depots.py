@@ -14,8 +14,6 @@ so two of its numbers say how far a depot has come:
   themselves, for which there is ``releases.confirmation``.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Counts each caller's calls in a leaky bucket, in the memory of one process."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Settings of the cloud side: control plane, supervisor, and what they tell nodes."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import socket

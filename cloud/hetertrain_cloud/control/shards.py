@@ -8,8 +8,6 @@ A *depot* is a shard whose vehicles name it. It is never listed, and so never lo
 checks in rarely, its gateways' heartbeats say how it is. ``depots`` keeps its record.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict, replace

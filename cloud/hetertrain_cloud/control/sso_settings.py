@@ -1,7 +1,5 @@
 """The settings of single sign-on, and the role that they give to a user's groups."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 from pathlib import Path
 from typing import Annotated, Self

@@ -1,7 +1,5 @@
 """A package in the cloud's store, whose code the control plane runs in a sandbox."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Where the control plane keeps its state: the database, and the files, models and histories."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass

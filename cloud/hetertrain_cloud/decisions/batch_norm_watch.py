@@ -4,8 +4,6 @@ The journal holds each decision with its values, so a replay does not depend on 
 checkpoint holds it either, because a report describes one vehicle's data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from math import inf

@@ -8,8 +8,6 @@ A release that merely has not failed is not yet good. The last stage also waits 
 ``missing_evidence`` finds that the model could still have twice the old one's error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from math import inf, sqrt
 from statistics import median

@@ -5,8 +5,6 @@ are compared, whose weather differs, and in a vehicle that decides alone. Pairs 
 so the cloud holds the fleet's pairs to a tenth more. The error of a score is its distance from 1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

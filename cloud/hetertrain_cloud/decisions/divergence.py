@@ -13,8 +13,6 @@ When the data changes, old models get worse too. That is *drift*: an evaluation 
 is also clearly worse than the best version on the same data.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

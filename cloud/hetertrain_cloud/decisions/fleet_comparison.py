@@ -1,7 +1,5 @@
 """Combines the comparisons that vehicles report, for shadows and canaries. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from math import hypot, sqrt

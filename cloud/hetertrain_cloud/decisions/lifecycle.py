@@ -11,8 +11,6 @@ A shadow is signed and approved twice: to run beside the active model, and for i
 until it has ended, and superseded in any phase while it is under way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, StrEnum, auto
 

@@ -6,8 +6,6 @@ variance is linearised at the estimated mean. Intervals cover noise and quantisa
 nothing of vehicles that did not answer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The newest report of each node, so that a node has one voice however often it reports."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from math import ceil

@@ -13,8 +13,6 @@ Only the control plane's records make a gateway part of a shard. Its name proves
 ``evaluation.routes`` and ``releases.speakers`` each store the routes that follow from this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Keeps a job's record of how its models compare on the same data, wherever they are evaluated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

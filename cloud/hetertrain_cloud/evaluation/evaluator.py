@@ -1,7 +1,5 @@
 """Evaluates versions on the cloud's held-out data, in a thread that never delays aggregation."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

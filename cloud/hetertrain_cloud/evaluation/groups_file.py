@@ -3,8 +3,6 @@
 It has each group's places on the ring of samples, and neither names nor labels.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pydantic import TypeAdapter

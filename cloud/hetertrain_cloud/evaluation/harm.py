@@ -13,8 +13,6 @@ A suspended node cannot teach the model its data. If it may be healthy, its firs
 therefore a *trial*: it returns once the others stop improving, when any harm shows as a rise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 

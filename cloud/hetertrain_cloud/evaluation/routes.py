@@ -5,8 +5,6 @@ any route counts. But one from the node's usual route replaces it, and only that
 ``usual_route`` decides which route that is, and this module remembers it for one job.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ Further nodes are *watched*: outliers, members of groups that the arc misses, an
 are due for a *check*. They are not chosen at random, so they are no part of the fleet metrics.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from heapq import nsmallest

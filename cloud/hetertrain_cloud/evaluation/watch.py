@@ -10,8 +10,6 @@ A round brings up to two results of a node: for the challenger and for the best 
 latter repeats what is known, unless the node's last evidence is an hour old.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
 from math import inf

@@ -6,8 +6,6 @@ fidelity`` compares the result with full simulations. No loss is computed, so th
 plateau is an input.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 

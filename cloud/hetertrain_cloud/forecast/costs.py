@@ -4,8 +4,6 @@ The sizes of messages follow from the model's size. Their factors were read from
 models with 5,000 to 11 million values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import astuple, dataclass, replace
 from math import inf

@@ -1,7 +1,5 @@
 """When a fleet is online and together, and how often a vehicle is reached, from sampled trips."""
 
-from __future__ import annotations
-
 from itertools import groupby
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Virtual second 0 is midnight. A longer run has the same first days, apart from long parking.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What a key holder's ledger contains. Fields that name a part are empty where there is none."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """Commands of the key holder."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -5,8 +5,6 @@ it against the fingerprint, and then trusts only TLS certificates that this key 
 token is sent only after that.
 """
 
-from __future__ import annotations
-
 import hmac
 import ssl
 import time

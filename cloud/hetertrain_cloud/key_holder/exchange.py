@@ -1,7 +1,5 @@
 """What the key holder's service and its client exchange, beside plans and answers."""
 
-from __future__ import annotations
-
 import hmac
 from pathlib import Path
 from typing import Annotated

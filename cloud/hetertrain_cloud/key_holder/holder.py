@@ -6,8 +6,6 @@ committed together before the answer leaves. A refusal changes nothing, and depe
 ciphertexts and earlier batches, so it says nothing about any vehicle's data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """What the cloud asks of a key holder, in its own process or over HTTPS."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol

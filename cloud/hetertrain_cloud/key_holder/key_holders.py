@@ -8,8 +8,6 @@ calling process, on a ledger that all processes of the machine share. ``own_key_
 from being replaced silently.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

@@ -1,7 +1,5 @@
 """Sources of independent integer noise."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib.util import find_spec
 

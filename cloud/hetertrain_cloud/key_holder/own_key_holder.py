@@ -6,8 +6,6 @@ which opens nothing. A new ledger with that key keeps the owners' pins, and has 
 plans' keys; vehicles charge its plans as new ones.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass

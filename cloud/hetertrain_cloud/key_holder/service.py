@@ -12,8 +12,6 @@ deletes the plan's key. A body has at most 5 MiB, and a failure is ``{problem, d
 Its signing key issues its TLS certificate again at each start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import secrets

@@ -1,7 +1,5 @@
 """What can be set for a key holder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import ClassVar
 

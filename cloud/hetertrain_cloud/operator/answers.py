@@ -1,7 +1,5 @@
 """Turns a malformed answer of the control plane into a typed error."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -2,8 +2,6 @@
 ``--json`` for programs.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable, Mapping, Sequence

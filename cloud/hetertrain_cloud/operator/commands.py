@@ -3,8 +3,6 @@
 Every command loads this module, so keys, packages and response models are imported on use.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The columns of the commands that list things. ``calls.print_table`` explains the headings."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

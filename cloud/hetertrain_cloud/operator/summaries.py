@@ -1,7 +1,5 @@
 """What the commands print of jobs, versions and releases."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import sys

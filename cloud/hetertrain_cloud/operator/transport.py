@@ -1,7 +1,5 @@
 """Sends the typed client's requests to a control plane over HTTPS."""
 
-from __future__ import annotations
-
 import sys
 import time
 from dataclasses import dataclass, replace

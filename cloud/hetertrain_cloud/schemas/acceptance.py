@@ -1,7 +1,5 @@
 """How a request accepts refusals of a release, and the record of an accepted one."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import AfterValidator, Field

@@ -1,7 +1,5 @@
 """The API's responses about the share of the fleet that a model was trained on."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import Field

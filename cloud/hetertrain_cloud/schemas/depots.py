@@ -1,7 +1,5 @@
 """The cloud's record of a depot, as every part of the API shows it."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The API's responses about enrolment and its tokens."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """The API's responses about evaluations, and the conclusions drawn from them."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Literal
 

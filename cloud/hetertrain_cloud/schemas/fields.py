@@ -1,7 +1,5 @@
 """The base of all request and response bodies, and constrained strings with readable errors."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Annotated, Any, Literal, Self
@@ -33,7 +31,6 @@ WORDS: dict[str, str] = {
 class Body(BaseModel):
     """Base of what clients send and get: nothing unknown, and no type taken for another."""
 
-    # Before 2.10, pydantic warns of every field named model_*, unless no namespace is protected.
     model_config = ConfigDict(extra="forbid", strict=True, hide_input_in_errors=True)
 
     @classmethod

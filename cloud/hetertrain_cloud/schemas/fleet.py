@@ -1,7 +1,5 @@
 """The API's responses about the whole fleet, its gateways and its cells."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """A job's specification. Operators' commands read it too, so it imports no server library."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import AfterValidator, ConfigDict, Field, model_validator

@@ -1,7 +1,5 @@
 """The API's responses about jobs."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any, Literal
 

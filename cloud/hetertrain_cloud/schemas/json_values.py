@@ -2,8 +2,6 @@
 NaN and infinity. Requests with one are refused; 0.3.0 and earlier may have stored some.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """The API's responses about single nodes."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The pages in which the API returns its lists."""
 
-from __future__ import annotations
-
 from pydantic import BaseModel, Field
 
 

@@ -1,7 +1,5 @@
 """The API's responses about a release's error in production."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The API's responses about the comparison of a shadow or canary with its predecessor."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from pydantic import Field

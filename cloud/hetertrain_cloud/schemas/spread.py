@@ -1,7 +1,5 @@
 """The API's responses about the distribution of a value over vehicles."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import ConfigDict, Field

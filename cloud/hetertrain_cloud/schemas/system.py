@@ -1,7 +1,5 @@
 """The API's responses about alerts, the audit trail, settings, supervisors and health."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated, Any, Literal
 

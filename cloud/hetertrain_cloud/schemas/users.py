@@ -1,7 +1,5 @@
 """The API's responses about users, sessions, API tokens and saved filters."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Literal
 

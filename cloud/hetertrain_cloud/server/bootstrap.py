@@ -1,7 +1,5 @@
 """The one-time token for the first admin, in the control plane's state directory."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 

@@ -2,8 +2,6 @@
 the web server and the console.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

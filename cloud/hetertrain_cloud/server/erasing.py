@@ -1,7 +1,5 @@
 """Finishes what ``operations.forgetting`` began, at the supervisor and the control plane."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from math import inf

@@ -3,8 +3,6 @@ which vehicles share a label, which gateways are shards, which of its versions a
 whether it may stop.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import NamedTuple

@@ -6,8 +6,6 @@ them for statistics (``asker``). Of several replicas, only the one that wins the
 the last two. With single sign-on, a further thread of each replica runs the ``rechecks`` of users.
 """
 
-from __future__ import annotations
-
 import datetime
 import secrets
 import signal

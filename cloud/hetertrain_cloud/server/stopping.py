@@ -5,8 +5,6 @@ model. If the mark outlasts the process, another aggregator repeats the journal 
 without training. Nothing here blocks the supervisor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -6,8 +6,6 @@ writes what it sees. Neither needs the other to run. All children end with the s
 it ends.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import wait

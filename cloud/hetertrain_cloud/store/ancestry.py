@@ -11,8 +11,6 @@ descend. A rollback to a discarded version therefore brings that version's ances
 The copies are listed in a note, because the rows of old versions are deleted in time.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -2,8 +2,6 @@
 rollback has discarded the best one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from hetertrain_cloud.decisions.divergence import FleetScore

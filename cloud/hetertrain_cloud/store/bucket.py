@@ -2,8 +2,6 @@
 module that imports the library, and does so when a bucket is opened.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

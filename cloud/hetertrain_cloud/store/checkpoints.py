@@ -8,8 +8,6 @@ A server optimiser's state has a file of its own, whose digest is in its checkpo
 model includes it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

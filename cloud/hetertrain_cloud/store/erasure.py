@@ -2,8 +2,6 @@
 alias that is noted nowhere beside the name.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

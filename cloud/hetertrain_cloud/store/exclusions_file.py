@@ -2,8 +2,6 @@
 supervisor writes it from the control database.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

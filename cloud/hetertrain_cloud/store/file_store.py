@@ -3,8 +3,6 @@
 ``FolderStore`` is the backend of one machine; ``bucket.objects`` has the one for S3.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import shutil

@@ -2,8 +2,6 @@
 are expelled. The supervisor writes it from the control database, also before each start.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pydantic import TypeAdapter

@@ -7,8 +7,6 @@ unless they are promoted or the job keeps its whole journal. The aggregator alon
 else reads through ``JobHistory``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

@@ -3,8 +3,6 @@
 The files of earlier releases lack some or all of them, which only their job or their manifest has.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from safetensors import SafetensorError

@@ -1,7 +1,5 @@
 """A version that an aggregation step has made, and the updates that went into it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 

@@ -2,8 +2,6 @@
 name had a place of its own in the vectors, and so in the digest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from hetertrain_core.learning.layout import Array, ParameterLayout, Role, TensorPlace

@@ -2,8 +2,6 @@
 released. The supervisor writes it from the control database.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

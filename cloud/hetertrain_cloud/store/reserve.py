@@ -5,8 +5,6 @@ writer that fills the disk can take one part if it comes at that moment, but not
 Several processes may use it: a shared lock keeps them from refilling it while it is lent.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

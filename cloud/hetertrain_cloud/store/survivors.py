@@ -4,8 +4,6 @@ An aggregator sees failed evaluations itself. Only the control plane knows who f
 declines the job, so the supervisor passes its verdict on in a file, which names no vehicle.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pydantic import TypeAdapter

@@ -2,8 +2,6 @@
 caused, as its store keeps them: in notes, so they have a checksum and go wherever the history goes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal

@@ -5,8 +5,6 @@ A file is the header's length (u64), a JSON header padded to a multiple of 8 byt
 in the order of their offsets, all little-endian.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Mapping

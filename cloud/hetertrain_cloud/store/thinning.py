@@ -3,8 +3,6 @@ evenly, so that a chart still spans the job's life. What a job had before it fir
 bound is exempt: an upgrade discards nothing.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Collection

@@ -4,8 +4,6 @@ Several clouds can share ``TMPDIR``. Each folder is therefore locked while it is
 that nobody has locked belongs to a process that was killed.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

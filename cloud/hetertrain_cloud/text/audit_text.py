@@ -1,7 +1,5 @@
 """What an entry of the audit trail did, in the same words for the console and the commands."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from hetertrain_cloud.text.labels import label

@@ -1,7 +1,5 @@
 """Words the warning that vehicles train without the class offset, from the codes that they send."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

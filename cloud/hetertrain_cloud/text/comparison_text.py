@@ -1,7 +1,5 @@
 """Describes how two models compare on the same data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Describes shards and depots, for commands, the console and alerts alike."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING

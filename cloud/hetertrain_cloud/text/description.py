@@ -1,7 +1,5 @@
 """The parts of a resource's description: its state, and its facts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """A private evaluation in words."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

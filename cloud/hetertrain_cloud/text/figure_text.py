@@ -3,8 +3,6 @@
 An evaluation is None for metrics that an earlier release has stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Describes a task's declared input, for the command line and the console."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

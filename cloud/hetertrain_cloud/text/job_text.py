@@ -1,7 +1,5 @@
 """Describes a job: its state, its version, its vehicles and its coverage."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from hetertrain_cloud.text.description import State, Tone

@@ -1,7 +1,5 @@
 """The words that commands and the console show in place of the API's identifiers."""
 
-from __future__ import annotations
-
 _LABELS = {
     "cell": "shard",
     "cell_added": "shard added",

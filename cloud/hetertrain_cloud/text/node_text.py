@@ -1,7 +1,5 @@
 """Describes vehicles and gateways."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """A job's task parameters and options as flat values, by which people compare jobs."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """A release's production error in words, for alerts, the command line and the console."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """A query in words, for the command line, the plot and the console."""
 
-from __future__ import annotations
-
 import math
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """What a job's vehicles have recorded, as the commands and the console show it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from hetertrain_cloud.schemas.options.record_options import MEANINGS, UNDISCLOSED

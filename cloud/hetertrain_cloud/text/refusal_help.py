@@ -2,8 +2,6 @@
 each: one place for API, console and docs.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hetertrain_core.protocol.software import OLDEST_SUPPORTED

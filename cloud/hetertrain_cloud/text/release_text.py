@@ -1,7 +1,5 @@
 """Describes a release: its state, its facts, its verdicts and its comparisons."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """How jobs share the fleet, as the CLI and the console show it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -2,8 +2,6 @@
 them through their gateway, which keeps it for a broker that starts again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial

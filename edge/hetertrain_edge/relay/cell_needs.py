@@ -1,7 +1,5 @@
 """Fetches what a depot's vehicles will need, since they and its uplink may never meet."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path

@@ -5,8 +5,6 @@ gateway stores nothing. It also passes on heartbeats of vehicles without a job, 
 the cell leaves out: else nobody would know where to ask them.
 """
 
-from __future__ import annotations
-
 from typing import get_args
 
 from hetertrain_core.base.errors import FrameError

@@ -12,8 +12,6 @@ The gateway verifies neither message, and needs no trust. It also forwards a req
 has an answer, so that a wrong answer cannot shut a vehicle out.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from math import inf

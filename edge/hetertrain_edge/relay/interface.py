@@ -1,7 +1,5 @@
 """The interface of a relay, which passes one kind of thing between the cloud and a cell."""
 
-from __future__ import annotations
-
 from math import inf
 
 from hetertrain_core.link.uplink.uplink import Heard

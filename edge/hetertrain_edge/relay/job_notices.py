@@ -1,7 +1,5 @@
 """Relays of what the cloud tells a whole job: an operator's order, and the fleet's statistics."""
 
-from __future__ import annotations
-
 from hetertrain_core.link.downlink.moment_server import PooledServer
 from hetertrain_core.link.uplink.evaluation_client import Fetched
 from hetertrain_core.link.uplink.uplink import Heard

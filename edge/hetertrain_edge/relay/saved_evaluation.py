@@ -5,8 +5,6 @@ one that has left. A plan without models is kept too, because vehicles need the 
 Nothing waits for these files: if they are lost, the cell is asked again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import chain
 from pathlib import Path

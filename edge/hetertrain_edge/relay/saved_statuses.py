@@ -1,7 +1,5 @@
 """Keeps the heartbeats that the cloud has not acknowledged in a file, over a gateway's restarts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Connects a gateway to its shard, which sends a ``CellPresence`` and gets ``GatewayFigures``."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from multiprocessing.connection import Connection

@@ -5,8 +5,6 @@ Each check-in costs a TLS handshake. So a depot checks in when it has news, when
 and when the control plane calls it, and otherwise every few hours.
 """
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import threading

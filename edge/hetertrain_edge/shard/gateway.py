@@ -1,7 +1,5 @@
 """The settings and the start of a shard's or depot's gateway, which is a child process."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from multiprocessing.connection import Connection

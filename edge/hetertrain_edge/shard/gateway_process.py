@@ -1,7 +1,5 @@
 """One of a shard's gateways as the shard sees it: started, restarted with backoff, and stopped."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

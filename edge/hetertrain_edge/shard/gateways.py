@@ -5,8 +5,6 @@ only while vehicles wait here for its start, or to count its backlog: nobody wou
 process for each finished job would fill the shard's memory.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ An ACL only silences a session. As at the cloud's broker, the dynamic security p
 it disconnects a user that it deletes.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

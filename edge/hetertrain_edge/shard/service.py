@@ -15,8 +15,6 @@ A depot's vehicles have nowhere else to go. So it needs no list of shards, and e
 SIGTERM.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 from typing import Any, Literal

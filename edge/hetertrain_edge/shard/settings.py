@@ -1,7 +1,5 @@
 """What can be set for a shard, and where its files are."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import ClassVar
 

@@ -5,8 +5,6 @@ An update leaves the store once the cloud has said that it has it. The partial i
 updates are in flight, so a restart needs no more than both.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 

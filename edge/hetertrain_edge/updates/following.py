@@ -11,8 +11,6 @@ which the cloud merges this cell's backlog and those of others. It then fetches 
 every hour, or every day once it has seen no vehicle for a day.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from hetertrain_core.learning.recipe import DAY, HOUR

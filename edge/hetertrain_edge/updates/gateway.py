@@ -19,8 +19,6 @@ cloud's return, and then go up together, as a chain (``updates.local_merge``). W
 built on goes first. If the cloud discards any of that, the later chained updates are dropped too.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace

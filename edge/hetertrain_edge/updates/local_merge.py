@@ -6,8 +6,6 @@ gateway forwards how far they have moved the model. The cloud adds the cell's sh
 because all other cells have corrected the same error meanwhile.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

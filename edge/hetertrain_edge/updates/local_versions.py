@@ -4,8 +4,6 @@ Their rhythm is that of the cloud's cuts, counted from the last one it made: eno
 or a time since the first. ``updates.local_merge`` makes the model itself.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """When a gateway updates its heartbeat's figures, and when its status goes to the cloud."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import inf
 

@@ -5,8 +5,6 @@ and memory is ahead of the disk. So everything is opened again once the disk tak
 gateway goes on from there as after a restart.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from pathlib import Path

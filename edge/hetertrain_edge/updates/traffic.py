@@ -1,7 +1,5 @@
 """How much has crossed a gateway's link to the cloud in this calendar month, over its restarts."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """How every side of a comparison arrives at its model: by a job's averaging and selection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 

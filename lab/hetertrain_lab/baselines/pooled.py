@@ -4,8 +4,6 @@ It has the task's own optimiser and batch size, and batches that mix the vehicle
 allows. The average of its recent models takes the place of a decaying learning rate, as in a job.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ FedBuff is that of Nguyen et al. 2022 (arXiv 2106.06639). The caller decides who
 when a round or buffer is full. ``turns`` does so for cars that train on their trips.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import sqrt
 from typing import NamedTuple

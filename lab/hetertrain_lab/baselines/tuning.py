@@ -1,7 +1,5 @@
 """The one search for a learning rate, which every side of a benchmark gets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from hetertrain._task import Node

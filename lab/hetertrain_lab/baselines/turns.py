@@ -5,8 +5,6 @@ while their trips last. FedBuff lets all train at once, and steps with Adam. Tra
 a turn that has begun always arrives, and models travel as dense float32.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The applications in the demo's vehicles, which run the released model and report its error."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import signal

@@ -4,8 +4,6 @@ It is exported, signed and installed by the code that does so in production; onl
 cloud to the vehicle is one folder here.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable

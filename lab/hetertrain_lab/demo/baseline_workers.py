@@ -1,7 +1,5 @@
 """The processes that train baselines side by side, and their common count of steps."""
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 import sys

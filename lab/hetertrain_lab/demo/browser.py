@@ -1,7 +1,5 @@
 """Chromium, as a person would use it: for pictures of the console, and to measure it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

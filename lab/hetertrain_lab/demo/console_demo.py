@@ -5,8 +5,6 @@ enrolment tokens, and jobs and releases by the API. The console is ready as soon
 started, and its user then watches the releases happen.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

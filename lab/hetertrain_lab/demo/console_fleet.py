@@ -4,8 +4,6 @@ Each vehicle of the first job has a twin in the second, with the same data, spee
 rules. The jobs' curves therefore differ only by their policies.
 """
 
-from __future__ import annotations
-
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 Both tasks of the demo have a headline of at most 1, so a model's error is its distance from 1.
 """
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import sys

@@ -5,8 +5,6 @@ process that has imported torch once, so that twelve trainers do not cost twelve
 processes of a fleet end when this one does, however it ends.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import sys

@@ -1,7 +1,5 @@
 """Lets long work end early on a signal, and keep what it has."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from types import FrameType

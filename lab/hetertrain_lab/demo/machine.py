@@ -5,8 +5,6 @@ counts both. The pressure that Linux reports for the whole machine says less: wi
 it is high in any fleet. Disk: how long a small write takes in the folder of the run.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

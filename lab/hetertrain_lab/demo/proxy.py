@@ -1,7 +1,5 @@
 """A TCP proxy between a client and its broker, with a given rate and delay: the demo's links."""
 
-from __future__ import annotations
-
 import math
 import queue
 import socket

@@ -5,8 +5,6 @@ are averaged, evaluated and selected as a job's versions are. A task has only on
 data, so all sides are compared by their last models, which that data has not chosen.
 """
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 import threading

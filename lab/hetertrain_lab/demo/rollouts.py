@@ -4,8 +4,6 @@ The demo only creates and signs them, as a publisher would. The vehicles and the
 becomes of each, and the demo reports what they have decided.
 """
 
-from __future__ import annotations
-
 import base64
 import time
 from collections.abc import Generator, Iterator, Sequence

@@ -6,8 +6,6 @@ one code path; only the policy differs. Ctrl-C ends the run that is under way, a
 what there is.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import threading

@@ -1,7 +1,5 @@
 """The table and the plot of ``hetertrain try --compare``."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from typing import Any

@@ -4,8 +4,6 @@ Pure: it keeps the newest messages and renders them. Names and labels come from 
 shown as text, never as markup or as a control sequence of the terminal.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import isfinite
 

@@ -1,7 +1,5 @@
 """The short form of a report, for a terminal or a notebook: results and warnings, but no method."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from html import escape

@@ -1,7 +1,5 @@
 """The report of ``hetertrain try --epsilon``: for a terminal, a browser and programs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field

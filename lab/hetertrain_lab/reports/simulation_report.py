@@ -1,7 +1,5 @@
 """What a simulation says when it is over: tables for people, JSON for machines, a page to keep."""
 
-from __future__ import annotations
-
 from html import escape
 from pathlib import Path
 from typing import Any

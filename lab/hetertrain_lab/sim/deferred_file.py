@@ -4,8 +4,6 @@ With slow steps, a vehicle compresses several drafts for each update, and each r
 before. Only its next life reads the file, so only the last draft needs to be encoded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

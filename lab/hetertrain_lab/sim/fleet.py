@@ -3,8 +3,6 @@
 ``simulator`` completes it for a plain job, and ``private.fleet`` for a private one.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 A simulation's directory is usually in memory, because its processes sync thousands of files.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import shutil

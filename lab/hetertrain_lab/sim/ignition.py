@@ -5,8 +5,6 @@ entry in the clock, its next start, and no session at the broker, as an agent st
 In a large fleet, it also gives up its memory, and its files wait in the ``garage``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -6,8 +6,6 @@ the crashes and repetitions, the model must be the same bit for bit. A chain cou
 that its gateway has sent.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping

@@ -7,8 +7,6 @@ end with it, a bounded queue that drops silently beyond it, retained messages, l
 acknowledgement that means no more than that the broker has the frame.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import random

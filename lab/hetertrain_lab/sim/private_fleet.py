@@ -3,8 +3,6 @@ budget, masks, key holder and aggregation step. There is no network. Vehicles re
 their daily trips, which gives the job's duration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count, cycle

@@ -1,7 +1,5 @@
 """Says why a simulated cloud refused updates, whose they were, and for which tensor."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -6,8 +6,6 @@ another order than the speeds, so that slow and thin do not coincide. Nothing he
 unless a group has a ``hardware_seed``.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import asdict, dataclass, fields
 from itertools import chain, cycle

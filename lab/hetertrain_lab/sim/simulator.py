@@ -4,8 +4,6 @@ crashes of state, and no waiting.
 The same scenario and seed give the same bytes, apart from a private job's keys and masks.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable, Iterator

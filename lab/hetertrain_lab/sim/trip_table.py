@@ -3,8 +3,6 @@
 This is no part of ``UsageSchedule``, which the cloud uses too: only a scenario may name a file.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import unicodedata

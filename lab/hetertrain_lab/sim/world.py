@@ -2,8 +2,6 @@
 have done (``invariants``). It evaluates the versions that they make.
 """
 
-from __future__ import annotations
-
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable

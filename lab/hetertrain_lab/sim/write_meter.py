@@ -1,7 +1,5 @@
 """Counts the bytes that simulated vehicles write to their real files, as the kernel sees them."""
 
-from __future__ import annotations
-
 import os
 import weakref
 from contextlib import suppress

@@ -3,7 +3,7 @@
 Large libraries are imported in the call, so that ``help(hetertrain)`` works without the extra.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` must work without the late imports.
 
 import os
 import shutil

@@ -4,8 +4,6 @@ Each value trains a fleet with the same seed, data, step time and length. Sizes 
 compared too, but not ranked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace

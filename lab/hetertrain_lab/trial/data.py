@@ -1,7 +1,5 @@
 """What ``hetertrain try --data`` gives each simulated vehicle: rows of a table, or a subfolder."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

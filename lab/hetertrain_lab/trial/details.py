@@ -1,7 +1,5 @@
 """The ``details`` of a trial's result, which ``--json`` prints."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One run of a trial's fleet in virtual time, and its report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property

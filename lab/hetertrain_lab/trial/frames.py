@@ -1,7 +1,5 @@
 """Writes a DataFrame as the table of a trial, or refuses what the file would lose."""
 
-from __future__ import annotations
-
 from collections import Counter
 from datetime import date, time, timedelta
 from enum import Enum

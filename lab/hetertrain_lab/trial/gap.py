@@ -1,7 +1,5 @@
 """How far a fleet is behind the pooled model, and whether its curve had levelled off."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import isfinite

@@ -1,7 +1,5 @@
 """The best model of a trial, as a file for ``job create --initial-model`` and ``load_model``."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

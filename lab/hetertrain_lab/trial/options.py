@@ -1,7 +1,5 @@
 """The job options that a trial's fleet can take: those that decide how it trains."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

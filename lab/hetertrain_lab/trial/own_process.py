@@ -4,8 +4,6 @@ The dry run's process and the baselines' workers are forked right after that imp
 task has run by then, so they inherit none of its modules, threads or GPU state.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Iterator

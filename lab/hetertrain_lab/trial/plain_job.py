@@ -1,7 +1,5 @@
 """The job without privacy that ``hetertrain try`` shows beside a private one."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from math import ceil, inf

@@ -4,8 +4,6 @@ The private job runs with long turns and with single steps, each at several serv
 run is shown beside the same job without noise, and beside a plain job.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Mapping, Sequence

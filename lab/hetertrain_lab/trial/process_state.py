@@ -1,7 +1,5 @@
 """Lets a trial run in a caller's process, such as a notebook's, and leave it as it was."""
 
-from __future__ import annotations
-
 import importlib
 import multiprocessing.context
 import os

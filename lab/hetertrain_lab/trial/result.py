@@ -1,6 +1,6 @@
 """What ``hetertrain.try_task`` returns. This module imports no large library."""
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` must work without the late imports.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

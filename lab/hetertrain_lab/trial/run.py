@@ -6,8 +6,6 @@ on all data. All are measured on what every vehicle has held out. A forecast the
 would cost a fleet of any size.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The options of ``hetertrain try``, and which of them go together."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

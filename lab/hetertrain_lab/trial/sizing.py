@@ -4,8 +4,6 @@ A fleet that takes turns is simulated by ``turns``, at any size. Any other needs
 which is affordable only for a small fleet. Vehicles beyond the sample repeat its data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ A trial computes every gradient, so a virtual second at full speed costs a CPU s
 vehicle. Steps that are too fast to span several updates at that cost are simulated slower.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each turn starts from the newest version, and its exact delta makes the next one
 admits, bounds, weighs and merges it as in the cloud. There is no link, journal or schedule.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ The loop decides whose turn it is, and how much data has arrived. ``turn_job`` t
 leave out messages, compression and stale updates, which cost more to simulate than they change.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

@@ -6,8 +6,6 @@ a command and a group (``vehicle``, ``vehicle enroll``).
 It may import ``site``, ``tables`` and the layers below.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import io

@@ -1,7 +1,5 @@
 """``hetertrain broker renew``, which both the cloud's and the gateway's part offer."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import signal

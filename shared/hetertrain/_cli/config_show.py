@@ -1,7 +1,5 @@
 """``hetertrain config show``: each setting's value, and where it comes from."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Mapping
 from functools import partial

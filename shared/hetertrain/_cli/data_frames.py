@@ -1,7 +1,5 @@
 """The part of ``hetertrain data show`` that counts camera frames and their labels."""
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from dataclasses import asdict

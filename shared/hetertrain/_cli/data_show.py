@@ -1,7 +1,5 @@
 """``hetertrain data show``, which every installation has."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

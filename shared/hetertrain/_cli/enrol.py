@@ -1,7 +1,5 @@
 """``vehicle enroll`` and ``gateway enroll``."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

@@ -1,7 +1,5 @@
 """``hetertrain multi-machine plan``: profile a node's machines, and find the fastest layout."""
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import os

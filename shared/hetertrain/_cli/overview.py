@@ -1,7 +1,5 @@
 """What is printed when no command is named: the top-level help, a group's help, or an error."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Builds the ``argparse`` parser, with a level of subparsers for each word of a command."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ cheap to import, with the modules they need in ``NEEDS`` and their commands in `
 is named after the extra that installs its needs; without them, its commands do not show.
 """
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """Lists the commands that run on macOS and Windows. A command that is not listed needs Linux."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from hetertrain_core.base.systems import MACOS, WINDOWS, require_linux

@@ -3,8 +3,6 @@
 Both say how much time is left, from the pace so far.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -4,8 +4,6 @@ A table's title and cells are text, never markup or control characters.
 ``rich`` is imported on first use, so that an agent or a gateway never loads it.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Collection, Iterable, Sequence

@@ -1,7 +1,5 @@
 """A Parquet table for ``read_table`` and ``read_columns``. Its numbers never become text."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from pathlib import Path

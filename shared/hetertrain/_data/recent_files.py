@@ -5,8 +5,6 @@ clock as the one before. A file that was younger than that when it was read is t
 compared by a checksum, until it has been found unchanged at a greater age.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time

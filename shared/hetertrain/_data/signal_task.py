@@ -3,7 +3,7 @@
 Importing this module does not import torch.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` must work without the late imports.
 
 import sys
 from collections.abc import Iterable, Mapping, Sequence

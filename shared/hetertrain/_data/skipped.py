@@ -3,8 +3,6 @@
 It depends on the data, so paths and reasons stay on the machine that read it.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

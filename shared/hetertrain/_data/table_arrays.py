@@ -1,7 +1,5 @@
 """``hetertrain.read_columns``: the columns of a CSV or Parquet file as arrays, for tasks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

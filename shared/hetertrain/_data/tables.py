@@ -1,7 +1,5 @@
 """``hetertrain.read_table``: the rows of a CSV or Parquet file, for tasks."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections import Counter

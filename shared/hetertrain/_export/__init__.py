@@ -7,7 +7,7 @@ specification's external data, and the safetensors format.
 It may import ``metrics`` and the layers below.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` must work without the late imports.
 
 import os
 from collections.abc import Mapping, Sequence

@@ -8,8 +8,6 @@ Large values magnify rounding errors without any fault in the file. So a differe
 it is well above what a tiny change of the inputs does to PyTorch's own result.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import tempfile

@@ -5,8 +5,6 @@ PyTorch notes these conditions, among many of its own that change no result. So 
 nothing by itself: the file is compared with its model on the other side of each.
 """
 
-from __future__ import annotations
-
 import io
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence

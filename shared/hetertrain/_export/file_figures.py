@@ -2,8 +2,6 @@
 model's. The cloud, the signing command, the dry run and ``try`` all judge by this, without torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf, isclose, isfinite, sqrt

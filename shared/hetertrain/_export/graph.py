@@ -5,8 +5,6 @@ The exporter can bake a length into a graph while declaring it free: any length 
 verification is kept. PyTorch's older exporter is for models that the present one cannot trace.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import warnings

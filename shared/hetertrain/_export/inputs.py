@@ -1,7 +1,5 @@
 """A model's example inputs, and variations of them in size and value to verify an export on."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Translates the operators whose usual ONNX form overflows, or is wrong at zero."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -5,8 +5,6 @@ the graph does with its boxes, so they verify nothing. Other weights leave the g
 they are, and let values pass through all of them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Keeps an export on the processor, wherever its task has put the model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any

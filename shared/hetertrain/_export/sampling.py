@@ -5,8 +5,6 @@ of a call takes its values from a fixed table, in PyTorch and in a copy of the g
 around the draws, including their scale and their probabilities, is then compared as usual.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path

@@ -4,8 +4,6 @@ A task's own ``export`` may name and order inputs and outputs as it likes, leave
 the batch size. They are therefore matched by name where possible, and else by position or value.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

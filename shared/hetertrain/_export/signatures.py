@@ -4,8 +4,6 @@ Python evaluates an annotation only on demand, so a name under ``TYPE_CHECKING``
 ``inspect.signature`` makes that demand by default.
 """
 
-from __future__ import annotations
-
 import inspect
 from annotationlib import Format, get_annotations
 from collections.abc import Callable, Iterator, Mapping

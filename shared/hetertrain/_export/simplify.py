@@ -5,8 +5,6 @@ could then not refer to ``model.safetensors``, and a vehicle would download each
 onnxruntime makes the same changes when it loads the file.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress

@@ -4,8 +4,6 @@ An example of zeros gives all of a detector's cells one score, and so does an un
 any input. The order of the best cells is then arbitrary, and so is all that follows from it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any

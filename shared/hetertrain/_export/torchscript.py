@@ -5,8 +5,6 @@ warns wherever that can happen. torchvision guards those places itself, but any 
 a warning is refused.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import warnings

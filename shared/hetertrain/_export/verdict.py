@@ -6,8 +6,6 @@ needs no data, so the cloud can make it. A file that it leaves in doubt is measu
 its release is signed (``_sandbox.file_measuring``).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from copy import deepcopy

@@ -4,8 +4,6 @@ The task's own code lies between the two, and may replace the verified file afte
 therefore judges the files that it leaves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Verifies that an ONNX file takes windows of signals as its task declares them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Keeps a runner's own work from disturbing the application: its threads and its warnings."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

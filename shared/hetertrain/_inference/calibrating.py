@@ -4,8 +4,6 @@ It wraps the finished stream, which has already reported its errors. So no calib
 verdict or the field error.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator
 from contextlib import closing

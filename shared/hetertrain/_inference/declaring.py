@@ -5,8 +5,6 @@ the outputs that it names. It declares those, and the agent binds them to the me
 release. A list that an application has written itself is never replaced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ The application's threads run the active model and score it. One thread of the r
 outputs and writes the reports, and another one talks to the shadow's process.
 """
 
-from __future__ import annotations
-
 import atexit
 import math
 import os

@@ -1,7 +1,5 @@
 """Finds the owner's source and consent for an application."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from hetertrain._data.live.settings import PUBLISHED, SignalSettings, published

@@ -1,7 +1,5 @@
 """What ``hetertrain.predictions`` yields, and ``ModelRunner.predict`` returns."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

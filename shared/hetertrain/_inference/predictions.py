@@ -1,7 +1,5 @@
 """``hetertrain.predictions``: a release's outputs on live signals or on a replayed log."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping, Sequence
 from pathlib import Path
 from typing import Any

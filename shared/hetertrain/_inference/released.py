@@ -10,7 +10,7 @@
 ``docs/reference/application.md`` describes the files behind this module, for other languages.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` must work without the late imports.
 
 import json
 import logging

@@ -1,7 +1,5 @@
 """Predicts every window of some logs, which are read as they are for training."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path

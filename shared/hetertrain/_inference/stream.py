@@ -4,8 +4,6 @@ The source's thread makes the rows. The application's thread runs the model when
 next prediction, so no queue can grow behind a slow consumer.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

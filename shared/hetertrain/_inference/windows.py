@@ -1,7 +1,5 @@
 """Collects rows into the newest window, and pairs predictions with their later truth."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The agent of a session (``client``): a process of its own, whose log explains how it ended."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

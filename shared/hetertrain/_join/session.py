@@ -13,8 +13,6 @@ task has (outbox, error feedback, tiers, budgets, reconnects), and however long 
 agent's heartbeat goes on. Nothing here has a thread, and a session is for one.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

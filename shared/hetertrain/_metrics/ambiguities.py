@@ -3,8 +3,6 @@
 One batch can lack a class by chance, so each decision is made for a whole evaluation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from hetertrain_core.base.errors import TrainError

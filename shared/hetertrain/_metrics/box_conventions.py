@@ -5,8 +5,6 @@ because an untrained model may predict anything. They are refused only if they f
 once they are converted, and find these in their own frames and not in any frame alike.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from math import sqrt
 

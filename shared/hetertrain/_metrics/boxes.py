@@ -1,7 +1,5 @@
 """Matches one frame's detections to its objects, by the rules of COCO (Lin et al. 2014)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Brings a user's tensors to NumPy, without importing PyTorch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -1,7 +1,5 @@
 """Counts the pixels of predicted and true masks by class, a small piece at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 This runs the task's code, so it belongs into a ``task_process`` or a ``dry_run``.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

@@ -5,8 +5,6 @@ The stages need the vehicle's trainer, and run in ``hetertrain_vehicle.dry_run.s
 the caller's side, which imports neither that nor torch.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Callable, Mapping

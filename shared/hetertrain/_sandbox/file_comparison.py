@@ -4,8 +4,6 @@ The task's ``evaluate`` runs once more, while the file answers the model's calls
 file's metrics, and the deviation of its outputs on real inputs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field

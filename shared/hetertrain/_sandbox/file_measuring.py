@@ -3,8 +3,6 @@
 This runs the task's code, so it belongs into a ``task_process``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace

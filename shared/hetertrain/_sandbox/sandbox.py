@@ -11,8 +11,6 @@ this module imports nothing but the standard library.
 Sources: the kernel's documentation of Landlock and of seccomp's filters.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """Evaluates any model on held-out data, and watches the parts of it that the task calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ It refuses sockets other than local ones, and protects other processes' memory, 
 scheduling. It also closes the ways to a file that older versions of Landlock do not check.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

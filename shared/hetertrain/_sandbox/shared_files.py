@@ -4,8 +4,6 @@ A worker puts each tensor into a memory file, and the trainer usually connects t
 that file's descriptor. Here it sends a datagram instead, with a socket for the answer.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import socket

@@ -1,7 +1,5 @@
 """Reads the inputs and outputs of an export, and checks a task's names against them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

@@ -5,8 +5,6 @@ so it is only for the user's own code, in a command that runs this code without 
 fork must come before that code is imported, because a dry run shall find only what its package has.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

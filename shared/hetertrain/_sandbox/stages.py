@@ -4,8 +4,6 @@ The question is JSON on the process's standard input. It replies with lines of J
 begun, here is the answer so far, or it has failed. What the task prints goes to standard error.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

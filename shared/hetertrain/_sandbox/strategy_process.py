@@ -1,7 +1,5 @@
 """Tries a custom strategy in a process of its own, because the control plane runs no user code."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import asdict
 

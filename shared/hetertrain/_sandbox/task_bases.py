@@ -1,7 +1,5 @@
 """Tells from its source whether a task is a ``SignalTask``, since loading one takes seconds."""
 
-from __future__ import annotations
-
 import ast
 import sys
 import zipfile

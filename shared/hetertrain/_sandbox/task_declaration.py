@@ -1,7 +1,5 @@
 """What the cloud keeps of a task's declared input, and the check that a release can carry it."""
 
-from __future__ import annotations
-
 from pydantic import BaseModel
 
 from hetertrain._data.signal_task import declared_input

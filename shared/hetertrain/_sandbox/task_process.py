@@ -5,8 +5,6 @@ for a private job, exported for a release, or measured beside that release's fil
 builds, converts and exports with the same functions.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Mapping, Sequence

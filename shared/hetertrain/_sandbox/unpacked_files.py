@@ -4,8 +4,6 @@ A failed dry run names such a file itself. The task's source names those that no
 for example because the dry run had no data.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

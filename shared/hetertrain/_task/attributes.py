@@ -5,8 +5,6 @@ validation outputs. Built-in containers are searched, but objects of other class
 they may own files, threads or a whole data set.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, OrderedDict, UserDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator

@@ -2,8 +2,6 @@
 BatchNorm's statistics or a recurrent layer's hidden state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import isfinite
 from operator import attrgetter

@@ -3,8 +3,6 @@
 A trainer builds its model before it hears the job's parameters, so those cannot change its shapes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ with tensors of either device. The random generators are seeded and restored her
 device has its own.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections import UserDict

@@ -1,6 +1,6 @@
 """Calls a task's ``evaluate`` so that it changes no state, and has the split of its training."""
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` must work without the late imports.
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Describes what a task's code raised: the cause, the task's own line, and a remedy."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

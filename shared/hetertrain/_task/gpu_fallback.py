@@ -4,8 +4,6 @@ A GPU can be too small, and a task's code may suit only a CPU. A failed kernel, 
 of range, also ends CUDA for its whole process. PyTorch is imported only by the calls that need it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import re

@@ -1,6 +1,6 @@
 """What a user implements: the model, the node's data, the loss, the evaluation."""
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` must work without the late imports.
 
 import zlib
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Recognises Lightning's classes without importing it, and drafts the task for a bare module."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import json

@@ -1,7 +1,5 @@
 """Finds a task by its name, and builds it with a job's parameters."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import json

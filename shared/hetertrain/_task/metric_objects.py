@@ -1,7 +1,5 @@
 """Lets each torchmetrics object begin an evaluation empty, as it does under Lightning."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -5,8 +5,6 @@ Only after such a refusal does it run under ``Moving``, which repeats each refus
 its tensors on one device. Code that PyTorch accepts is thus never changed or slowed down.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ A model's file records the declaration, so that its weights are never read with 
 What either side has not declared is unknown, and refuses nothing.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

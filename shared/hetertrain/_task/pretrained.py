@@ -1,7 +1,5 @@
 """Whether a task's model has been trained before."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from hetertrain._task import MODEL_SEED, Task, build_model

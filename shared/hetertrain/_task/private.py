@@ -4,7 +4,7 @@ A private job moves only the parameters that the task trains, because noise woul
 So whatever else training changes, such as BatchNorm's statistics, never reaches a version.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` must work without the late imports.
 
 import hashlib
 import json

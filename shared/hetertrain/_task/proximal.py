@@ -4,8 +4,6 @@ Its gradient is added when a torch optimiser steps. So it counts once, however a
 ``local_step`` computes, accumulates or scales its loss, and whichever optimiser that uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Self

@@ -5,8 +5,6 @@ the clipping and the trainer thus share one transfer without knowing each other.
 CPU waits for nothing, so nothing is noted there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

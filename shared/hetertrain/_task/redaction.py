@@ -5,8 +5,6 @@ message is withheld unless it is known to be free of data. That also holds for o
 errors, which tasks raise too. This prevents accidents: a hostile task could use its update.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

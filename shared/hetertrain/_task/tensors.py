@@ -1,7 +1,5 @@
 """A task's model as named arrays: which travel, which are frozen, which are personal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, cast
 

@@ -1,6 +1,6 @@
 """Loads a version's or a release's file into a task's model."""
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` must work without the late imports.
 
 import json
 from collections.abc import Mapping

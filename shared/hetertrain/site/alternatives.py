@@ -1,7 +1,5 @@
 """Predict the other ways in which a site's devices could train a batch, beside a pipeline."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Sequence
 from dataclasses import dataclass

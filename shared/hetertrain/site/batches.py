@@ -1,7 +1,5 @@
 """What pipelines and data parallelism share: batches, and the results of an evaluation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

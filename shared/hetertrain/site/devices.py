@@ -1,7 +1,5 @@
 """Chooses the device of each rank, and the back end that all ranks of a site can use."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Sequence

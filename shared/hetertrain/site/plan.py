@@ -4,8 +4,6 @@ A step is the forward and backward passes of all micro-batches under a 1F1B sche
 of tied weights' gradients. The optimiser's time is not part of it. Nothing here needs PyTorch.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import defaultdict

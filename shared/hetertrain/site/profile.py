@@ -4,8 +4,6 @@ Every rank calls these functions, in the same order, and gets the same result. O
 device at a time, so the model need not fit any. The model and the random generators stay unchanged.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import resource

@@ -4,8 +4,6 @@ Everything that this package sends goes through host memory and Gloo, so ranks m
 of devices. Only the user's DDP or FSDP2 module uses a GPU's back end, such as NCCL.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Data parallelism within a site: a DDP or FSDP2 module, whose ranks may have unequal batches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import isfinite
 

@@ -4,8 +4,6 @@ The agent sees a step only when ``publish`` has collected every rank's tensors. 
 lost costs the steps since the last ``publish``, and after a restart none of them counts twice.
 """
 
-from __future__ import annotations
-
 import glob
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -9,8 +9,6 @@ answers a batched send with a single receive, and by default NCCL runs these two
 communicators.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Moves a model's tensors between rank 0's arrays and the ranks that hold them, one at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

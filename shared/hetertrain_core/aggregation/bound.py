@@ -9,8 +9,6 @@ again at the cut, by the newest statistics: the early updates of a job are large
 trained model. That step sees only merged sums, so its result is the same on every route.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from math import inf
 

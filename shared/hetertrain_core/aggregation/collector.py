@@ -2,8 +2,6 @@
 enter, and weigh them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from hetertrain_core import codec

@@ -4,8 +4,6 @@ The plain step is followed by a push (``momentum``), whose clock is a pass over 
 *together*, and a version of one that is *apart*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

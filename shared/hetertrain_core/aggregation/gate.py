@@ -4,8 +4,6 @@ The same gate stands wherever updates are merged, at a gateway and in the cloud.
 verdict with a reason for each update, good or bad; nothing that a node sends can raise past it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A node's part in the fleet's second moment: what its trainer gets, and what its updates carry."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hetertrain_core.learning.moments import AGE_VERSIONS

@@ -14,8 +14,6 @@ A replay must give the same bits, on any machine. So only exactly rounded operat
 numbers are those of ``recipe.ServerStep``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise, product

@@ -6,8 +6,6 @@ run, base version and number. Whatever follows all of a node's merged work in th
 been merged, whichever route it takes and whatever its number is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -9,8 +9,6 @@ A node's updates that are within the bound together pass in any order. Beyond it
 and the others return to their node.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from hetertrain_core import codec

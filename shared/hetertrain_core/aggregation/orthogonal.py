@@ -8,8 +8,6 @@ The method is the Newton-Schulz iteration, as in Muon (Jordan et al. 2024), on t
 and with the scaling of Chen and Chow (2014).
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from functools import cache
 from math import frexp, ldexp, sqrt

@@ -12,8 +12,6 @@ Of a version that is *forgotten* here, only the gateway still knows what was usu
 believed as far as a fleet can have changed.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

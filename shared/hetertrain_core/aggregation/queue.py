@@ -4,8 +4,6 @@ Their contents are on the gateway's disk. Here is only what it takes to choose a
 the oldest base versions first, so that the sums of one batch are of few versions.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A gateway's partials and bundles as messages: written there, read where they are merged."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The step from a model and a mean delta to the next model, in the cloud and in gateways."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

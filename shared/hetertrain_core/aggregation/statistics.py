@@ -10,8 +10,6 @@ of the state that a journal repeats and a snapshot holds. The resulting medians 
 manifest, so gateways need no samples.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace

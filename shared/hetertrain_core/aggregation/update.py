@@ -11,8 +11,6 @@ its largest value, a weight is at most 1, and a partial has ``CONTRIBUTIONS_MAX`
 |sum| <= 2**62.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_left
 from collections import Counter

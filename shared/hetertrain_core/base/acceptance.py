@@ -4,8 +4,6 @@ A proven finding is an error, and stops the command unless ``--accept CODE`` nam
 is a warning, and stops nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal

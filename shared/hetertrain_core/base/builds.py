@@ -1,7 +1,5 @@
 """Libraries that are published under several names, whose builds overwrite each other's files."""
 
-from __future__ import annotations
-
 _ACCELERATORS = ("gpu", "directml", "migraphx", "openvino", "qnn", "rocm")
 _OPENCV_CONTRIB = ("opencv-contrib-python", "opencv-contrib-python-headless")
 _FAMILIES: dict[tuple[str, ...], tuple[str, ...]] = {

@@ -1,7 +1,5 @@
 """Where a task keeps the libraries that it bundles for one architecture."""
 
-from __future__ import annotations
-
 import platform
 import sys
 from pathlib import Path

@@ -2,8 +2,6 @@
 backoff, and stops it. Times are monotonic seconds, which the owner passes in.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import subprocess

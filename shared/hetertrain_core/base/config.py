@@ -6,8 +6,6 @@ A part's settings are a frozen ``Settings`` class with a ``section``: its variab
 once, as ``HETERTRAIN_BROKER_HOST`` or in ``[common]``; the part's own wins.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import logging

@@ -3,8 +3,6 @@
 A message says what was expected, what was found and what to do.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any, ClassVar, Self
 

@@ -1,7 +1,5 @@
 """Decides how a folder with a ``task.py`` is imported."""
 
-from __future__ import annotations
-
 import re
 from importlib.machinery import all_suffixes
 from pathlib import Path

@@ -3,8 +3,6 @@
 ``root`` is the folder that holds ``dev``, ``proc`` and ``sys``.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

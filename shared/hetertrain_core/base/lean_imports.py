@@ -2,8 +2,6 @@
 time of a ``with`` block around an import, and does nothing where the module is loaded.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager

@@ -3,8 +3,6 @@
 The C library reads a zone's file once, or never again while ``TZ`` has the same text.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import time

@@ -3,8 +3,6 @@
 It imports none of their libraries: an idle agent uses it too.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import PurePath
 

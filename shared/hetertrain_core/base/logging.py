@@ -2,8 +2,6 @@
 whoever logs them. The last lines are kept in memory, as they went out.
 """
 
-from __future__ import annotations
-
 import logging as standard_logging
 import re
 import sys

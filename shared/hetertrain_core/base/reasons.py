@@ -1,7 +1,5 @@
 """Why a node waits, as codes for programs. The text beside them is for people, and may change."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Self
 

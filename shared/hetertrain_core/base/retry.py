@@ -1,7 +1,5 @@
 """How long to leave something alone that keeps failing."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 RETRY_SECONDS_MAX = 60.0

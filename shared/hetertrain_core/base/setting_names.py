@@ -4,8 +4,6 @@ One file and one environment serve several parts, which may not all be installed
 every part are listed here. A test compares the lists with the settings classes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any

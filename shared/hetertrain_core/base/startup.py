@@ -3,8 +3,6 @@
 ``python -m hetertrain_core.base.startup MODULE`` runs a program that needs PyTorch.
 """
 
-from __future__ import annotations
-
 import gc
 import runpy
 import sys

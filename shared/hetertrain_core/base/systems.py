@@ -4,8 +4,6 @@ Everything runs on Linux, which includes WSL 2. ``_cli/portable.py`` lists the c
 run elsewhere.
 """
 
-from __future__ import annotations
-
 import sys
 
 from hetertrain_core.base.errors import PlatformError

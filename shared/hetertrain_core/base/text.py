@@ -1,7 +1,5 @@
 """Text from and for people: encodings and misspelt names; counts, sizes and durations."""
 
-from __future__ import annotations
-
 import difflib
 import json
 import math

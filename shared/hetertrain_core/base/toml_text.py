@@ -1,7 +1,5 @@
 """Parses TOML within limits. A parser's cost grows with the square of a key's dotted parts."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from typing import Any

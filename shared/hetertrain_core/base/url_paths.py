@@ -6,8 +6,6 @@ the collection. So ``url_path`` quotes, and a client calls ``check_path`` before
 a path never fails, so that an odd name cannot break a page that only links to it.
 """
 
-from __future__ import annotations
-
 from urllib.parse import quote, unquote
 
 from hetertrain_core.base.errors import ControlError

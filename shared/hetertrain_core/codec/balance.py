@@ -6,8 +6,6 @@ and become literals: a few outliers within a tensor, and the running statistics 
 layers, whose channels differ by orders of magnitude.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count

@@ -7,8 +7,6 @@ was wrong, it is corrected by what came out. A *tolerance* sets a lower bound on
 a budget is filled only if the delta needs it. Tensors of different scales are balanced first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import ceil
 

@@ -13,8 +13,6 @@ Laid out so that whole groups are coded at once, not bit by bit::
 All bits go into bytes from the lowest up. Planes and the unary bits each end at a whole byte.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -17,8 +17,6 @@ are left, with as many bits as the largest has. Numbers of things and bytes are 
 section 7.6).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

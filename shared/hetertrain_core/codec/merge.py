@@ -5,8 +5,6 @@ Integer addition is associative and commutative, so the sums are the same bits w
 in which payloads arrive, and however gateways between have grouped them.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

@@ -10,8 +10,6 @@ Level k stands for ``k · step + shift``, level -k for the same below zero, and 
 version 1, one step serves the whole vector. Version 3 has ``scales`` before its blocks.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace

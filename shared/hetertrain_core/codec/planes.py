@@ -11,8 +11,6 @@ planes 1 to ``PLANES_MAX``, and ``FLOATS``. A segment without a grid skips the p
 only guide the transfer; the caller verifies the whole model by its digest.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ The difference between two versions of a large model also names a *grid* for eac
 resulting model is rounded to it, so that any node can fetch that model cheaply (``planes``).
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 

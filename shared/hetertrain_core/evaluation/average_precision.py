@@ -9,8 +9,6 @@ The result depends on the order of all nodes' detections, so groups are cut by r
 score. The error is then the same for any scale of the scores, unlike that of a histogram.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise

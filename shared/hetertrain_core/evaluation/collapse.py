@@ -1,7 +1,5 @@
 """Decides whether a learning rate has collapsed early, and words the warning about it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from statistics import median_low
 

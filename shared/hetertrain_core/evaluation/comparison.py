@@ -5,8 +5,6 @@ on it: which model is the better one (``is_better``), by how much (``gain_over``
 is worse beyond chance (``Difference.is_worse``).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -13,8 +13,6 @@ remains, and shrinks with its data.
 applications' reports. ``over_time`` decides while their evidence still grows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import fsum, hypot, isfinite, log, sqrt

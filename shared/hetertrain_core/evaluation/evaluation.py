@@ -2,8 +2,6 @@
 that comes to over a fleet (``summarise``). ``comparison`` says which of two models is better.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress

@@ -14,8 +14,6 @@ RMSE and quantiles are not pooled here. Each node has a value of its own that sh
 alarms, and their statistics cannot tell an event from a broken sensor.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial

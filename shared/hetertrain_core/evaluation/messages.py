@@ -19,8 +19,6 @@ Before a node sends statistics, it asks with an empty ``EvaluationReport``. ``St
 answers with the kinds that a ``PooledReport`` may have.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_left
 from dataclasses import dataclass, field, replace

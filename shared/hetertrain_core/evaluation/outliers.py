@@ -7,8 +7,6 @@ outputs matched to other examples. It is 1 for exact outputs, 0 for outputs that
 the targets, and negative for contrary ones. For accuracy it is Cohen's kappa.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, fields

@@ -5,8 +5,6 @@ clearer than a late one. The boundaries are checked by simulation (``bench month
 proven to be anytime-valid.
 """
 
-from __future__ import annotations
-
 EARLY_RADII = 1.3
 """Before the planned time, a miss must exceed this many radii."""
 PATIENCE = 3.0

@@ -6,8 +6,6 @@ count. So the error is bounded in rank, whatever the scores' scale and offset. `
 does the like for mAP. ``Statistic`` and ``Kind`` give the bytes.
 """
 
-from __future__ import annotations
-
 import struct
 from abc import ABC, abstractmethod
 from bisect import bisect

@@ -4,8 +4,6 @@ A hash of its name gives each node a *place* on a ring, and a sample is an arc o
 is a random sample whatever the names mean, and it covers nodes that only a gateway knows.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 from functools import lru_cache

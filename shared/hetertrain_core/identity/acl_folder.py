@@ -5,8 +5,6 @@ ACL file. So changes are coalesced: reloads take a bounded share of the time, an
 something urgent, such as a revocation, is waiting.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from math import inf

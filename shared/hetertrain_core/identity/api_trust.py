@@ -5,8 +5,6 @@ names of their own, so a client refuses them in the handshake, before it sends a
 needs no particular name: proxies, operators' own certificates and stored ones have other names.
 """
 
-from __future__ import annotations
-
 import ssl
 from typing import Any
 

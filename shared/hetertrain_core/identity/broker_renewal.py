@@ -5,8 +5,6 @@ The credential is the broker's key with its certificate, even an expired one, so
 revocation list. A folder with a static ``edge-acl`` gets only the expelled nodes, as rules in it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -5,8 +5,6 @@ address only joins the candidates: the one that last worked stays until another 
 until the cloud retires its host.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

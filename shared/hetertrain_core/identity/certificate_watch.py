@@ -1,7 +1,5 @@
 """Watches the certificate that a broker really presents: its file may be newer, or elsewhere."""
 
-from __future__ import annotations
-
 import ssl
 import threading
 from contextlib import suppress

@@ -5,8 +5,6 @@ depot checks in on news, and otherwise every few hours. The signature covers the
 sent, so an older control plane verifies it, and ignores the fields that it does not know.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from pydantic import BaseModel, Field

@@ -5,8 +5,6 @@ authority's certificate in a file uses that. With a claim or a fingerprint it fe
 certificate first, and trusts it only if its SHA-256 is the expected one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -4,8 +4,6 @@ What it needs to take part is written into one folder: key, certificate, the fle
 a settings file for ``--config``. The key is made there and never leaves.
 """
 
-from __future__ import annotations
-
 import datetime
 import os
 import random

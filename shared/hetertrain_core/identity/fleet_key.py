@@ -4,8 +4,6 @@ The fingerprint comes from the vehicle's owner, or from a publisher's machine as
 part. It never comes from the cloud, which could otherwise sign code for the vehicle.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Compares host names and addresses as a TLS client does."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ A PEM text can hold several certificates. Parsers read the first, but TLS trusts
 functions here therefore return certificates that they have encoded again, never the received text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal

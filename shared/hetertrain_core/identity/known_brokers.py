@@ -4,8 +4,6 @@ The settings file is the owner's, so only enrolment writes an address there. An 
 together with its CA, and the file is replaced whole, so a power cut cannot separate them.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 import ssl

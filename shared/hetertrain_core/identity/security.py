@@ -5,8 +5,6 @@ name of its certificate, its role by the organizational unit, and its key by the
 public half.
 """
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import re

@@ -10,8 +10,6 @@ key it is goes along. Keys and certificates are the business of ``security``; he
 functions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace

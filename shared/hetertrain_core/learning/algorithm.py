@@ -14,8 +14,6 @@ update's *lag* is the number of versions made since the one that it started from
 Journals are replayed with parts 3 and 4, so a change there needs a new name for the recipe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from math import hypot, inf, sqrt

@@ -10,8 +10,6 @@ Two nodes may only merge when their layouts' digests agree. A digest covers the 
 tensors too, so a node that has other ones uses the job's in its layout (``with_shapes_of``).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """What is measured of a model: a few numbers by name, on a node's own data or on the cloud's."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Self, SupportsFloat

@@ -8,8 +8,6 @@ A summary is a float32 vector with the means of each parameter's rows and column
 keeps them (Shazeer and Stern 2018). NaN stands for a tensor that the node has not trained.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass

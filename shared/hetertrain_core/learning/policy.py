@@ -7,8 +7,6 @@ Heter-Train's own (semi-asynchronous with global interval synchronisation, after
 same code, so they compare fairly.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass, replace
 from math import ceil, sqrt

@@ -8,8 +8,6 @@ A journal names the recipe of each step. So a change to ``Weighing`` or ``Server
 needs a field that selects the old one, as ``norm_rises_at_once`` and ``old_push`` do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any

@@ -4,8 +4,6 @@ The built-in ones use only operations that IEEE 754 rounds exactly, so a replay 
 gives the same bits.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields
 from importlib import import_module
 from typing import Any, Protocol

@@ -5,8 +5,6 @@ way. The defaults span NB-IoT to fibre; a chunk takes at most about half a secon
 link.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

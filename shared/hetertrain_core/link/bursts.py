@@ -6,8 +6,6 @@ goes out at once when all have this one, as links are often faster than their ti
 makes no headway is waited for once: it asks for what it missed when the broadcast is over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 

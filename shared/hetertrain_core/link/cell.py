@@ -6,8 +6,6 @@ brings what nodes say to the core's machines, sends what the machines answer, an
 every refusal with its reason. The other end of a link is ``upstream``.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 

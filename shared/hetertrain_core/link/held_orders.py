@@ -9,8 +9,6 @@ rules keep that from locking a cloud out:
   signature, and continues above that number, whatever its clock says.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from hetertrain_core.base.errors import FrameError

@@ -4,8 +4,6 @@ The agent, the gateway and the cell get a ``Host`` as an argument. A subclass ru
 in one thread and in virtual time.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from datetime import datetime

@@ -4,8 +4,6 @@ Such a node gets no model, turn or verdict. It therefore keeps its queued update
 after its upgrade.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 

@@ -1,7 +1,5 @@
 """A private job's reports on the wire."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from hetertrain_core.base.errors import FrameError

@@ -5,8 +5,6 @@ Connections, pipes and timers put events into the ``Mailbox``; the thread that r
 them one by one. SIGTERM and SIGINT are events too.
 """
 
-from __future__ import annotations
-
 import hashlib
 import multiprocessing
 import os

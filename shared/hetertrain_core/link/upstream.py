@@ -2,8 +2,6 @@
 connection. A vehicle and a gateway have one each; the other end is ``cell``.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Protocol

@@ -8,8 +8,6 @@ also if each mechanism is chosen from earlier results (arXiv 2210.17520). Then
 No amplification by sampling is claimed: the cloud chooses the samples.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from functools import lru_cache

@@ -14,8 +14,6 @@ an integer vector within ``ROUNDING_LEVELS`` of (C x)[t] in each value. This hol
 adapts to earlier answers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache

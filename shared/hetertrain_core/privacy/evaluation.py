@@ -4,8 +4,6 @@ The metric is clamped to its bounds and scaled to x in [-1, 1]. A vehicle with a
 (1, x), and any other (0, 0). Each further value would add noise to these two.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Annotated, Self
 

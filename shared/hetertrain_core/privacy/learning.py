@@ -4,8 +4,6 @@ Every report has weight 1, whatever its staleness or number of examples: any oth
 leak them. The step has no state, so a version follows from the one before and the stored answer.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The envelope binds plan, vehicle and number, and not the masked vector. The key 
 that vector, and whatever the cloud adds to it, it could as well add to the result.
 """
 
-from __future__ import annotations
-
 import secrets
 from functools import cache
 from typing import TYPE_CHECKING

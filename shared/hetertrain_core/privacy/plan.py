@@ -3,8 +3,6 @@
 A plan states no ε. Each party computes that from the noise, at the δ of its own choice.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Annotated, Literal, Self

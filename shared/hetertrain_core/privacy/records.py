@@ -1,7 +1,5 @@
 """The protocol's records as MessagePack maps, and the key holder's signatures on them."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import TYPE_CHECKING, Annotated, Self
 

@@ -5,8 +5,6 @@ An answer is signed under the label ``hetertrain privacy answer 1`` and a line f
 SHA-256 of the sorted lines ``NODE NUMBER SEALED-IN-HEX``, each of which ends with a line feed.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

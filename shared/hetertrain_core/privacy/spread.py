@@ -5,8 +5,6 @@ model would forget their data. Aggregator, gateway and vehicle compute the same 
 the reports that it has seen. No privacy guarantee rests on it.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from hetertrain_core.privacy.plan import Terms

@@ -5,8 +5,6 @@ Values are clamped to a column's bounds and scaled to x in [-1, 1]. Each column 
 of its values in each bin. Each of these five parts has a norm of 1 at most.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence

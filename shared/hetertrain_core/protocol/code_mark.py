@@ -4,8 +4,6 @@ A version and a vehicle's assignment travel apart. The id comes with each versio
 can tell from it whether a version belongs to the code that it runs.
 """
 
-from __future__ import annotations
-
 MARK_PATTERN = r"-[0-9a-f]{8}"
 
 

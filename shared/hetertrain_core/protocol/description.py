@@ -2,8 +2,6 @@
 those that every node builds for itself. With it a node can name the tensor in which it differs.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Mapping

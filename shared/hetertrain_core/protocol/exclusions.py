@@ -1,7 +1,5 @@
 """Which nodes of a job do not count, in training, evaluation or any quorum."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 LEFT_OUT = "it does not count in this job: it is excluded or suspended, or has left"

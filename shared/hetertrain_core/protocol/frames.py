@@ -12,8 +12,6 @@ with a reason before it is looked at further, and a header is validated field by
 frame is ever executed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Callable, Iterable

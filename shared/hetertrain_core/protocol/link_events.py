@@ -2,8 +2,6 @@
 publish, and what could not be used.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

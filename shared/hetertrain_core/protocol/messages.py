@@ -6,8 +6,6 @@ Elsewhere are the messages that only two parts know: those of trainer processes
 node's own disk.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from typing import Annotated

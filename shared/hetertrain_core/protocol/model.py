@@ -1,7 +1,5 @@
 """A version's model, and what travels with it to nodes."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass, field
 

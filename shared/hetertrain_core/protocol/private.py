@@ -4,8 +4,6 @@ Each has a kind of its own, so a node that knows no private jobs can use none of
 model, and so has nothing to send.
 """
 
-from __future__ import annotations
-
 from dataclasses import field, fields
 from typing import Annotated
 

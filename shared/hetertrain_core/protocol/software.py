@@ -1,7 +1,5 @@
 """A node's software version, as its heartbeat reports it, and which versions are too old."""
 
-from __future__ import annotations
-
 import re
 
 OLDEST_SUPPORTED = "0.9.0"

@@ -3,8 +3,6 @@
 Each field of ``NodeState`` declares in its metadata whether it is ``URGENT`` or a ``FIGURE``.
 """
 
-from __future__ import annotations
-
 from dataclasses import fields
 from operator import attrgetter
 

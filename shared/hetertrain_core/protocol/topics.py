@@ -4,8 +4,6 @@ A *cell* is the part of a fleet that speaks to one aggregator: ``cloud``, or a g
 level of its own so that gateways which share a broker hear their own vehicles only.
 """
 
-from __future__ import annotations
-
 import re
 
 from hetertrain_core.base.errors import SettingsError

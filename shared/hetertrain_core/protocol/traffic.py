@@ -6,8 +6,6 @@ heartbeats, MQTT, TLS) is not counted. What is broadcast to a tier leaves an agg
 however many nodes receive it, and counts once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -13,8 +13,6 @@ verdict is in. So it survives brokers that drop, connections that break, and a r
 end: chunks are idempotent.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ then compare the two. A vehicle without pairs merely rejects a release that is *
 should be, by the measure with which the cloud finds that a release underperforms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -8,8 +8,6 @@ Calls do not say what their numbers mean. An application that lists nothing, or 
 therefore bound to the interface of the release that it runs.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Reads and writes the file in which an application lists the interfaces that it can run."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

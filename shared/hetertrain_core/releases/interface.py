@@ -8,8 +8,6 @@ A manifest travels with every assignment, so it has the digest of a long list in
 list. The release's ``FILE`` then has the whole interface, and is downloaded only if it has changed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The messages that bring code and models to vehicles, and say who may publish them."""
 
-from __future__ import annotations
-
 from dataclasses import field
 from typing import Annotated
 

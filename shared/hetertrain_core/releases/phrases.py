@@ -4,8 +4,6 @@ Stored verdicts and trials from before 0.7.0 have a sentence but no codes, and t
 vehicle leave the codes out. So the phrases that vehicles write must not change.
 """
 
-from __future__ import annotations
-
 import re
 
 from hetertrain_core.releases.release import (

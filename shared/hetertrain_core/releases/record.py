@@ -1,7 +1,5 @@
 """What the cloud remembers of one release in one vehicle, and how a heartbeat changes it. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping

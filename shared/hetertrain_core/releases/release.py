@@ -6,8 +6,6 @@ mean of the release before. ``error <= 0.2 for 1d`` compares with a number.
 ``disagreement <= 0.2 for 10m`` bounds the distance from the previous model (``disagreement``).
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -5,8 +5,6 @@ comparison, so the optional parts are signed through their digests, and the rest
 without them.
 """
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Sequence

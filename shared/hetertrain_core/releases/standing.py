@@ -3,8 +3,6 @@
 Programs decide by these. ``ReleaseState.why`` is for people, and only ``phrases`` parses it.
 """
 
-from __future__ import annotations
-
 from enum import IntFlag, StrEnum
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ few months and days keep their counts, a clock that jumps gives nothing away, an
 set (before ``CLOCK_SET``) begins no new month and no new day.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import suppress

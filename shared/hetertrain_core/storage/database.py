@@ -9,8 +9,6 @@ of each schema after the one before: a new file takes all of them, one of an ear
 that it lacks, and a later release's file is refused as it is.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

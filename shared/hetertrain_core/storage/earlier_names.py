@@ -4,8 +4,6 @@ Each name has its own folder in the state directory, and several vehicles may sh
 Only this list tells which of the other folders hold the same vehicle's data.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from hetertrain_core.base.errors import StoreError

@@ -1,7 +1,5 @@
 """Files that are whole or not there, also after a power cut."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

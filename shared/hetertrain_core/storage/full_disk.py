@@ -1,7 +1,5 @@
 """Tells a full disk from other failures, whichever library reports it."""
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 

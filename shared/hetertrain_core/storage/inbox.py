@@ -4,8 +4,6 @@ A record is durable before its sender hears so. After a restart the cloud repeat
 its last durable checkpoint; a gateway takes up those that the cloud has not settled.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial

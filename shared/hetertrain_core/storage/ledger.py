@@ -9,8 +9,6 @@ A commit syncs parts, ledger and witness in this order; the ledger's rename is t
 Processes and threads may share a ledger, and take turns by ``locked``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

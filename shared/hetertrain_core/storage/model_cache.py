@@ -5,8 +5,6 @@ A version comes every second or two, which would wear out a disk. So it is writt
 cut costs a few versions.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from pathlib import Path

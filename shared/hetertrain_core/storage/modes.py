@@ -4,8 +4,6 @@ The state directory itself keeps its mode: it may be a home, a working directory
 group Kubernetes has set.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

@@ -2,8 +2,6 @@
 and not what it holds. A flipped bit must neither end each start nor be read as another value.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 

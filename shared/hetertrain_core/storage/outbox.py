@@ -6,8 +6,6 @@ meanwhile. So the outbox holds one content however long the node is offline: new
 before it is ever encoded.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path

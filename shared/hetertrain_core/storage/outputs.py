@@ -9,8 +9,6 @@ Before a command writes an entry (a file or a subfolder) again, the existing one
 - otherwise left alone, and the command refuses to run.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

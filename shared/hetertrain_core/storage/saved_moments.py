@@ -1,7 +1,5 @@
 """Keeps the fleet's second moment and class shares on a node, for a start without a link."""
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 
 from hetertrain_core.aggregation.moment_share import Pooled

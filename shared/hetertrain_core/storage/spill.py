@@ -5,8 +5,6 @@ evict its pages whenever memory is short. The file ends with the array or with t
 recovery and no backup ever sees it. In a tmpfs, such a file is still memory.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import shutil

@@ -24,8 +24,6 @@ Without a ``writer`` all of this happens at once, when ``commit`` is called: at 
 tests, and in the simulator.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 import sqlite3

@@ -4,8 +4,6 @@ A damaged file is renamed to ``NAME.damaged``. From then on it counts as missing
 it again, and the cloud, which has nobody to ask, raises an alert.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import zlib

@@ -4,8 +4,6 @@ The file is a frame as on the wire, so its digest tells a damaged one. Large vec
 a disk; what can be lost is written at most every ``SAVE_SECONDS``, and large ones less often still.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

@@ -2,8 +2,6 @@
 lane, since a sync may take seconds while the next write goes on.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

@@ -1,7 +1,5 @@
 """How long to wait before the next try to connect: longer after each failure, with jitter."""
 
-from __future__ import annotations
-
 import random
 from math import inf
 

@@ -9,8 +9,6 @@ All clients of a broker must agree, also those that may not publish a probe to t
 go by the broker's CONNACK. ``hetertrain broker check`` tests the outcome.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hetertrain_core.protocol import topics

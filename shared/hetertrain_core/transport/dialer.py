@@ -4,8 +4,6 @@ The direct way comes first, because many machines have ``HTTPS_PROXY`` only for 
 way has worked comes first the next time. All deadlines allow for a round trip of ten seconds.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

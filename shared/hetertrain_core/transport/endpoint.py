@@ -1,7 +1,5 @@
 """A broker's address, our credential there, and the certificates that we trust."""
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Frames that wait for their connection: in bounded memory, and any thread may add to them."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Tells from an exception which layer of a link failed, and what to do."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import ssl

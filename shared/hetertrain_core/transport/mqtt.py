@@ -12,8 +12,6 @@ granted after the connection was made. Where a broker closes the connection inst
 finds the topic. ``dialect`` spells topics for the broker.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import ssl

@@ -4,8 +4,6 @@ Frames are handed to the client, and the socket is read, only when the bytes bef
 their time. TCP passes the limit back to the broker.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import time

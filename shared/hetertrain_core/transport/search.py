@@ -1,7 +1,5 @@
 """How a connection learns which broker to try. ``identity.broker_search`` has a node's search."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Protocol
 

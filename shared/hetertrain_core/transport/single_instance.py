@@ -5,8 +5,6 @@ and replaced finds a dead connection. No broker refuses the second. So a process
 about to connect listens first, on a connection of its own, for signs of life of the other.
 """
 
-from __future__ import annotations
-
 import queue
 import secrets
 import threading

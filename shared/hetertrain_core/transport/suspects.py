@@ -5,8 +5,6 @@ without a reason. One such end looks like any other break, so blame is assigned 
 caller gives the time, in monotonic seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from math import inf

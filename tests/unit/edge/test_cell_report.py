@@ -21,7 +21,7 @@ from hetertrain_core.protocol.exchanges.cell_status import (
     expanded,
 )
 from hetertrain_core.protocol.frames import pack, unpack
-from hetertrain_core.protocol.messages import NodeState, ReleaseState
+from hetertrain_core.protocol.messages import Count, NodeState, ReleaseState, Text
 from hetertrain_core.protocol.private import restate
 from hetertrain_edge.relay import cell_report
 from hetertrain_edge.relay.cell_report import CHANGED_SECONDS, REPEAT_SECONDS
@@ -69,8 +69,8 @@ def test_a_field_that_the_gateway_does_not_know_passes_it(monkeypatch):
 
 @pytest.mark.parametrize("is_private", [False, True])
 def test_the_cloud_holds_the_heartbeat_that_the_vehicle_has_sent(is_private):
-    counts = {each.name: 7 for each in fields(NodeState) if each.type == "Count"}
-    texts = {each.name: "some words" for each in fields(NodeState) if each.type == "Text"}
+    counts = {each.name: 7 for each in fields(NodeState) if each.type == Count}
+    texts = {each.name: "some words" for each in fields(NodeState) if each.type == Text}
     state = restate(make_state("car", cell="depot", **counts, **texts), is_private=is_private)
     (depot := Depot()).hear(state, 0.0)
     (cloud := Cloud()).fetch(depot)

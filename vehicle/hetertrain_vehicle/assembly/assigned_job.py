@@ -2,8 +2,6 @@
 fetched, installed and verified, and gives up a job that cannot be trained here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

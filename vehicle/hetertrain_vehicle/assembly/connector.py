@@ -4,8 +4,6 @@ It is no ``Part``, because it stands between the parts and the driver: it gets t
 part has kept, and sets the link before any part's check.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

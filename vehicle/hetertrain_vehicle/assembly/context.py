@@ -1,7 +1,5 @@
 """What the pieces of one agent share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from hetertrain._data.live.table import SignalTable

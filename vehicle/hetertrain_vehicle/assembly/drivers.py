@@ -1,7 +1,5 @@
 """Builds an agent's driver, for a plain job or a private one."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

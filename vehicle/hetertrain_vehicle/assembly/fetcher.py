@@ -1,7 +1,5 @@
 """Fetches the files that an agent's parts want, one at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from hetertrain_core.transport import mqtt

@@ -1,7 +1,5 @@
 """The list of an agent's parts. ``Part`` says what each call means."""
 
-from __future__ import annotations
-
 from hetertrain_core.protocol.messages import Assignment
 from hetertrain_vehicle.assembly.assigned_job import AssignedJob
 from hetertrain_vehicle.assembly.context import AgentContext

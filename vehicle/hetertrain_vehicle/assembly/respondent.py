@@ -1,7 +1,5 @@
 """Joins a vehicle's ``Queries`` to its link, its answering process and its owner's rules."""
 
-from __future__ import annotations
-
 from hetertrain_core.link.uplink.received import DownloadCause
 from hetertrain_core.link.uplink.uplink import Uplink
 from hetertrain_core.transport import mqtt

@@ -1,7 +1,5 @@
 """Counts what an agent has used against its owner's budgets, and judges what it may do now."""
 
-from __future__ import annotations
-
 import math
 from datetime import datetime
 

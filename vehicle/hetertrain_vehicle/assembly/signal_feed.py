@@ -4,8 +4,6 @@ Signals wait in no queue: their source's thread keeps the newest values, and wak
 they change a decision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from hetertrain._data.live.sources import SignalSource, source_of

@@ -1,7 +1,5 @@
 """Lists an owner's files on a vehicle, and separates those that Heter-Train did not write."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass, field

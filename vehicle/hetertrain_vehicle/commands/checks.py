@@ -1,7 +1,5 @@
 """What a vehicle's doctor looks at: its task, the node, the link to its broker, sandbox and GPU."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

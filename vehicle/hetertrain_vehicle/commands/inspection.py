@@ -6,8 +6,6 @@ the one that waits in the outbox, which is only read and may be a running agent'
 run: the task is trained for some steps on the node's own data, from its own initial model.
 """
 
-from __future__ import annotations
-
 import hashlib
 import queue
 import sys

@@ -1,7 +1,5 @@
 """``hetertrain vehicle predict``: prints what ``hetertrain.predictions`` yields."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 ``run_probe`` starts this module as that process.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import re
 import signal

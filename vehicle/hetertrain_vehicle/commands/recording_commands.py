@@ -1,7 +1,5 @@
 """Lets an owner list and erase recordings, calibrations and pending predictions."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

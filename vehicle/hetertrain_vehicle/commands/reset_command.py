@@ -4,8 +4,6 @@ The settings file goes last, and a name's state after that of its earlier names.
 therefore be repeated after a failure, and then finds what is left.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -4,8 +4,6 @@ The process has a temporary scratch folder and no link. So it changes nothing of
 and spends no privacy budget. This side imports no torch.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

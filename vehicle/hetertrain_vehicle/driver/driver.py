@@ -6,8 +6,6 @@ a virtual clock. An update is in the outbox before its first publish and leaves 
 aggregator's verdict only.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

@@ -1,7 +1,5 @@
 """A vehicle's part in evaluations: which candidate its trainer gets next, and what came of it."""
 
-from __future__ import annotations
-
 from math import isfinite
 
 from hetertrain_core.base.logging import Logger

@@ -1,7 +1,5 @@
 """What the agent and the simulator ask of a vehicle's driver, and what that asks of a trainer."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Protocol

@@ -2,8 +2,6 @@
 keeps its model over ignition, so that the next trip needs only the differences.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import replace

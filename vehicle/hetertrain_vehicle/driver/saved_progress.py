@@ -14,8 +14,6 @@ stores an update and counts its number in one transaction, and with that the fil
 the power goes.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 

@@ -3,8 +3,6 @@
 Only the task knows how a batch becomes the model's arguments, so they are taken at the model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any

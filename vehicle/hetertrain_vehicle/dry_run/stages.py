@@ -4,8 +4,6 @@
 about three times: the trainer's, its gradients and one vector. Versions wait in the scratch folder.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

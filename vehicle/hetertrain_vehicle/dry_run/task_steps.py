@@ -3,8 +3,6 @@
 This is also the program that ``hetertrain_vehicle.commands.task_check`` starts.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -6,8 +6,6 @@ heartbeat without a job, so a refused one does that. The control plane hears it,
 list the vehicle if it has the job's labels. The vehicle repeats its real heartbeat to find out.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

@@ -1,7 +1,5 @@
 """Signs beside the caller's thread, for a key that may be slow, fail or hang."""
 
-from __future__ import annotations
-
 import hashlib
 import threading
 import time

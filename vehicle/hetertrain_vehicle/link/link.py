@@ -6,8 +6,6 @@ come. So where nothing else is against it, a closed link *listens* now and then:
 hears the job's orders and what is meant for this node alone, and sends nothing.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

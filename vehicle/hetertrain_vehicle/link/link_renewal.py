@@ -4,8 +4,6 @@ The vehicle may never be connected at the same time as its gateway's uplink. So 
 request on each connection, and the gateway replies with the answer that it has stored meanwhile.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from hetertrain_core.base.errors import FrameError

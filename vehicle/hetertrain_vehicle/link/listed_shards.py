@@ -1,7 +1,5 @@
 """Joins a vehicle's ``Roaming`` to its link and its disk: verifies and keeps the list of shards."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -10,8 +10,6 @@ A move costs a handshake and often a model. So a vehicle stays where it is serve
 that it gave up only once that has started again, or from the cloud's broker.
 """
 
-from __future__ import annotations
-
 import hashlib
 from math import inf
 

@@ -4,8 +4,6 @@ The settings file cannot say that. The agent may have flags, roam between cells,
 shards, or have followed a broker that moved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """``hetertrain vehicle inspect`` in a private job: what leaves, without a task or a dry run."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 from typing import Any
 

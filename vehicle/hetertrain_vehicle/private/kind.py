@@ -1,7 +1,5 @@
 """Whether an agent works privately. It decides before its first heartbeat."""
 
-from __future__ import annotations
-
 from hetertrain_core.base.logging import Logger
 from hetertrain_core.protocol.private import PRIVATE_NEED
 from hetertrain_vehicle.releases.assignment import JobChoice

@@ -12,8 +12,6 @@ Nothing is charged before MASKING, so an interrupted turn costs no budget, and i
 No step depends on the vehicle's data: a trainer that fails or is late yields zeros.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 

@@ -2,8 +2,6 @@
 nothing else: with a fixed time, neither whether there is a trainer nor how far that has come.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """The uplink of a vehicle in a private job: it lets out only what is listed here."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hetertrain_core.base.errors import FrameError

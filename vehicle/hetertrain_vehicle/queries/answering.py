@@ -9,8 +9,6 @@ An evaluation takes two runs. The first writes nothing if the vehicle would answ
 the command of ``measuring`` as its arguments, and takes the seconds that the query states.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

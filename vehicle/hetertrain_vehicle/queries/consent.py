@@ -2,8 +2,6 @@
 at the vehicle's data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from typing import Any

@@ -1,7 +1,5 @@
 """What ``vehicle inspect`` says about fleet statistics."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Any
 

@@ -2,8 +2,6 @@
 which it may train. They are kept in memory only, since the control plane repeats them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

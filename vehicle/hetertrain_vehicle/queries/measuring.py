@@ -6,8 +6,6 @@ It measures the model as a release has it: ``model(None)`` with the file's weigh
 tensors are untrained, and a task that builds other frozen tensors than the job's gives no value.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

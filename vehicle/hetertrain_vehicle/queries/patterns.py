@@ -1,7 +1,5 @@
 """Shell patterns for the files of a data folder: the owner's, and those of queries."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ An evaluation is first put to the budget. If it would be answered, it waits in `
 and comes back as a ``ReadyEvaluation``.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -3,8 +3,6 @@ turns a request on standard input into the vector of an answer on standard outpu
 Before it takes the request, it loads the format that its argument names, and writes an empty line.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import resource

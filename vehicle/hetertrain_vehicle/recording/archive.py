@@ -10,8 +10,6 @@
     recordings/.handed         the signals that tasks may have copied into their scratch folder
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections import defaultdict

@@ -5,8 +5,6 @@ waits for a time that the job states. That time starts with the order to record,
 nothing but the cloud's own orders and the clock: not on signals, files or the owner's consent.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from functools import partial

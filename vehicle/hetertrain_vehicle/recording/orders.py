@@ -2,8 +2,6 @@
 allows. The order is kept on the disk, so that recording needs no link.
 """
 
-from __future__ import annotations
-
 import operator
 from contextlib import suppress
 from dataclasses import replace

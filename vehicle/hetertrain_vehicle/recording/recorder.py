@@ -4,8 +4,6 @@ Three threads meet here: the source's calls ``on_signals``, the agent's calls ``
 ``status``, and the recorder's own uses the disk, so that a slow one holds up neither of the others.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 import threading

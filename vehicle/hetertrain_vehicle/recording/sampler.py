@@ -4,8 +4,6 @@ Rows are made only when the next report shows that the source is still there. So
 silent leaves no rows beyond the hold time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A job gets only files that were recorded in the way that it asks for, and never 
 job. Nothing here uses the disk.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
 

@@ -3,8 +3,6 @@
 It uses no clock and no disk, so a simulation can apply the same choice as a vehicle.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -6,8 +6,6 @@ the recipe. The last member is empty, and its comment counts the rows that have 
 that nobody decompresses a file to learn how much it holds.
 """
 
-from __future__ import annotations
-
 import csv
 import ctypes
 import os

@@ -5,8 +5,6 @@ What the control plane said last is kept on the disk. So a vehicle goes on with 
 start without a link, and takes no old order that is sent again.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import operator

@@ -32,8 +32,6 @@ hides its verdicts therefore fetches each new offer against the one before, and 
 files of its packages follow from its orders alone, so it may use them too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -2,8 +2,6 @@
 each file as the signed archive had it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

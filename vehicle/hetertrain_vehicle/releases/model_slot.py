@@ -15,8 +15,6 @@
 So whatever moment a power cut chooses, ``current`` leads to a whole release.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

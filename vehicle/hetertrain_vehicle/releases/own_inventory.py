@@ -1,7 +1,5 @@
 """Keeps a vehicle's inventory current, and answers the cloud's requests for it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

@@ -4,8 +4,6 @@ A job's release usually comes after its end, when its package is deleted. So suc
 ``bases/SHA256`` for a while. They are only data there: no code is run from that folder.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ A missing library refuses the package. A budget only holds it, and what has come
 link, or the next month, may have room.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What a vehicle knows of one job's releases, and which of them a report counts for. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -2,8 +2,6 @@
 copy of it, so that a flipped bit neither changes a verdict nor loses it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a vehicle's heartbeat says about an ``Installation``. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

@@ -2,8 +2,6 @@
 orders, downloads, reports and the disk. It decides nothing, and no failure of the disk leaves it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import time

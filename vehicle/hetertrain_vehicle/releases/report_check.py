@@ -1,7 +1,5 @@
 """The doctor's look at the application's reports that have not counted."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from hetertrain._cli.doctor.run import DoctorFinding, ok, warning

@@ -1,7 +1,5 @@
 """Reads what the vehicle's program reports (``hetertrain.release``), and never waits for it."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import math

@@ -4,8 +4,6 @@ A release is often activated in a parked car, whose bus is silent. So the check 
 restarts, which signals were present when the source was last active.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ Its number guards all that an assignment carries: jobs, releases and recording p
 ``hetertrain_core.link.held_orders`` explains the rules.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable
 from dataclasses import replace

@@ -2,8 +2,6 @@
 accepts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from fnmatch import fnmatch

@@ -1,7 +1,5 @@
 """Why an application's report does not count, and how often that has happened in a vehicle."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple

@@ -7,8 +7,6 @@ A pause discards a model that is half received, and a model is wasted unless an 
 work that began within the allowance may borrow from the next days, but never from the reserve.
 """
 
-from __future__ import annotations
-
 from calendar import monthrange
 from dataclasses import dataclass
 from datetime import date

@@ -5,8 +5,6 @@ The ledger counts, and keeps the count over restarts. Time comes from the vehicl
 its own time zone.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Counts one job's bytes in the month, for ``pacing.budget``, and keeps them over restarts."""
 
-from __future__ import annotations
-
 import json
 
 from hetertrain_core.aggregation.pacing.budget import month_of

@@ -1,7 +1,5 @@
 """Which type of link the vehicle uses, as the system tells."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Callable

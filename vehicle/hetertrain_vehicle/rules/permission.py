@@ -7,8 +7,6 @@ A pinned vehicle follows only some of a job's rules. Its heartbeat shows whether
 cloud that may choose any rule could read any signal by bisection.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

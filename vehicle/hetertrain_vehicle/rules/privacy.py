@@ -5,8 +5,6 @@ the owner's δ. The charge and the report are committed together before the repo
 nothing is ever refunded. Calls wait for the disk, and may come from any thread.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator

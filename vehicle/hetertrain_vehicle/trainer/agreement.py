@@ -4,8 +4,6 @@ task's ``evaluate`` runs once more, while a hook hands each example another one'
 It uses neither the training data nor the loss, so it cannot move an iterator or an optimiser.
 """
 
-from __future__ import annotations
-
 from collections import UserDict
 from collections.abc import Mapping
 from copy import copy

@@ -5,8 +5,6 @@ later. Nor do PyTorch's version counters, which miss writes through ``.data``. S
 compared by checksum, between orders and never between steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 import torch

@@ -1,8 +1,6 @@
 """Carries out a trainer's command: on a vehicle, in the simulator, in ``try`` and in the dry
 run."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import nullcontext

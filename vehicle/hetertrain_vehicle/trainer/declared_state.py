@@ -4,8 +4,6 @@ A snapshot is MessagePack, so that it is immutable and can be stored without pic
 cannot be saved or loaded ends no training: it is logged, and the dry run warns of it.
 """
 
-from __future__ import annotations
-
 import io
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping

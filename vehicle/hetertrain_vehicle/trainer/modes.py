@@ -5,8 +5,6 @@ before they begin. That would also undo what a task has done on purpose, so eval
 module with nothing to train, and for a single layer, such as a BatchNorm with fixed statistics.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from torch import nn

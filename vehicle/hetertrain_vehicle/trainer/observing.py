@@ -8,8 +8,6 @@ Compiled code does not call these functions, and stays compiled. An observer lea
 ``CompiledCode`` that it has missed something, and may then ask for a ``Repeat``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar

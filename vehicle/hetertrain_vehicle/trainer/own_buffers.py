@@ -5,8 +5,6 @@ computes, so the node keeps its own, and sends the version's back unchanged. Any
 is refused: a release would not have the node's value, and the version's is not what the task meant.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping
 

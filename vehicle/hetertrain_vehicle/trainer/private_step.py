@@ -1,7 +1,5 @@
 """A vehicle's local training in a private job."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ The step itself has run as it always does. The repeat gets copies of its batches
 first backward pass, and is undone. Nothing that it computes is trained on.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress

@@ -2,8 +2,6 @@
 optimiser's) lives here only.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import ChainMap

@@ -5,8 +5,6 @@ None is worth a failure of training, so a disk that fails is only logged. No ste
 either: each file is synced and replaced by a thread of its own, and until then the older one stays.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import sys

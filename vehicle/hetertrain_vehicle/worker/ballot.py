@@ -2,8 +2,6 @@
 whether long turns pay. The loss leaves the node only as a multiple of the node's first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, fields
 from math import isfinite

@@ -6,8 +6,6 @@ that, a full disk or a refusal *blocks* updates for some time. Times are seconds
 clock.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 

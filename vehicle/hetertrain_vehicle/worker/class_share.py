@@ -1,7 +1,5 @@
 """A node's part in the fleet's class shares: what its trainer gets, and what its updates carry."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from hetertrain_core.protocol.messages import FleetClasses

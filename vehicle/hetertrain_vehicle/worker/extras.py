@@ -1,8 +1,6 @@
 """What an update discloses beside its delta. The job's description decides, because a signed plan
 names its digest. An invitation is not signed, so it can only ask for less."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from hetertrain_core.protocol.description import ModelDescription

@@ -7,8 +7,6 @@ median grows with these updates, and the limit with it, 4- to 16-fold for each v
 node sends what it has, and is refused.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 

@@ -12,8 +12,6 @@ A large model leaves a small device little room. So all is computed a block at a
 vectors that belong to the node alone may stand outside this process's own memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from math import inf, sqrt

@@ -2,8 +2,6 @@
 reasons of its own to train, which are new data, new parameters and a decayed release.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hetertrain_core.learning.recipe import RECIPE

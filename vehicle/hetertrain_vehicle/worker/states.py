@@ -18,8 +18,6 @@ The two are independent, except that a worker enters ``FLUSHING`` only while its
 ``TRANSITIONS`` is complete; the diagrams leave out rare transitions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, StrEnum, auto
 

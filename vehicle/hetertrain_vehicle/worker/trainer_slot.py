@@ -8,8 +8,6 @@ The worker's order to train is open from ``open_command`` until ``close_command`
 other work.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 

@@ -6,8 +6,6 @@ earlier work, because its last trip ended within a turn or its update came back,
 to deliver that.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 

@@ -12,8 +12,6 @@ leaves only after some training on the version with the last one, so the node do
 corrections faster than it sees their effect.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 

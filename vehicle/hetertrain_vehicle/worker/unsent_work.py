@@ -4,8 +4,6 @@
 stale, either because newer versions arrived or because its update was refused.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import numpy as np

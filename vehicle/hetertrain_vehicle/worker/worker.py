@@ -14,8 +14,6 @@ Each event is first noted. If the trainer has an order, the worker can only inte
 else happens at a step boundary (``_at_boundary``), when the local vector is the worker's again.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from math import ceil, inf
 

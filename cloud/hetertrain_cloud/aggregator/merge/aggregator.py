@@ -16,8 +16,6 @@ A machine first repeats its journal (``replay``), then gets the job's rules once
 then takes events (``handle``). What the schedule knows of the fleet comes with each event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace

@@ -7,8 +7,6 @@ fleet, but only as far as the others have left some of that correction to make.
 The journal holds each share, so a replay does not depend on these rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

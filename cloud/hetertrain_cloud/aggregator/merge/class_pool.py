@@ -4,8 +4,6 @@ No version depends on the pool, so a replay need not repeat it. A checkpoint has
 shares, because people download checkpoints, and a report describes one vehicle's data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from itertools import islice

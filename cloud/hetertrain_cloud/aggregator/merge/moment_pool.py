@@ -4,8 +4,6 @@ No version depends on the pool, so a replay need not repeat it exactly. A checkp
 mean, because people download checkpoints, and a summary describes one vehicle's data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

@@ -9,8 +9,6 @@ These fingerprints are kept while updates may start from their base version. Old
 that the vehicle has overtaken with a later update to the cloud, is judged by its number alone.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from base64 import b64decode, b64encode

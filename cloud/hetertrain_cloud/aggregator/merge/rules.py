@@ -1,7 +1,5 @@
 """The options of a job that its aggregator follows, and that no journal records."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -17,8 +17,6 @@ part, all of them would sit out for ever. *Blank* batches, which have no vehicle
 advance the count.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ holder sees it, and a sum before its version goes out. The plan belongs to the j
 rollback or a restore goes on with what is left of its budget.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Callable, Collection, Sequence

@@ -4,8 +4,6 @@ Repeating it adds stored sums, and never asks the key holder: no batch gets othe
 record is left out, and a chosen batch that lacks a report is dropped.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Calls a job's key holder beside the aggregator's thread, and again while it is unavailable."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -1,7 +1,5 @@
 """Recovers the newest version and the batches of a private job from its folder."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import replace

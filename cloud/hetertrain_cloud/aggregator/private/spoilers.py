@@ -12,8 +12,6 @@ By 2, hostile vehicles that spoil all their batches never get an honest one excl
 they are. By 3, neither does a single one, whatever it does.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 

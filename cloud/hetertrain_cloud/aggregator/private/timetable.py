@@ -3,8 +3,6 @@
 It counts only the time in which the job's aggregator runs and may invite, so no pause ends a job.
 """
 
-from __future__ import annotations
-
 import json
 from math import inf
 

@@ -5,8 +5,6 @@ model's layout, so the job's aggregator converts it: it is repeated, its open ve
 the result becomes the first checkpoint in today's format. Other model files are read as they are.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import time

@@ -4,8 +4,6 @@ The cut is the same as then. Admission and the weight of an update are not, so t
 version itself, with sums in 0.1.0's unit.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 Each is today's recipe with what has changed since put back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import sqrt

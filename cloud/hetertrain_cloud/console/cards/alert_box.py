@@ -1,7 +1,5 @@
 """How an alert looks on any page: one sentence, a button for its remedy, and details on request."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from datetime import datetime

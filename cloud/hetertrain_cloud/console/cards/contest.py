@@ -1,7 +1,5 @@
 """Which of several jobs' best versions wins, if they were evaluated on the same data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import nan
 

@@ -1,7 +1,5 @@
 """How screens show an evaluation: its figures, what they rest on, and what qualifies them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from hetertrain_cloud.console import words

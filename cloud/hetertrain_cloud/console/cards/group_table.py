@@ -1,7 +1,5 @@
 """Tables with a column for each metric, such as that of a model's results by label."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The overview's card with the releases that vehicles run, and their quality in production."""
 
-from __future__ import annotations
-
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.cards import production_card

@@ -1,7 +1,5 @@
 """The parameters and options of compared jobs, side by side, with the differences first."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The card with a release's production error: its present value, and its chart over time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from hetertrain_cloud.client import routes

@@ -2,8 +2,6 @@
 version, the releases, the changes of parameters and the rollbacks.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The card that says where a rollout stands: who runs it, its stages, and what it waits for."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from datetime import datetime

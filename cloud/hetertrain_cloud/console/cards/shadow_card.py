@@ -1,7 +1,5 @@
 """The cards that compare a release with the model which it replaces."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

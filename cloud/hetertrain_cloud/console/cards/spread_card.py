@@ -1,7 +1,5 @@
 """The card of a job's page with the spread of its headline metric over vehicles."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hetertrain_cloud.client import routes

@@ -4,8 +4,6 @@ commands to run, and waits for the nodes.
 The fleet key's fingerprint is never filled in or stored here, because the cloud must not choose it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Alerts: what needs attention now, and what to do about it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

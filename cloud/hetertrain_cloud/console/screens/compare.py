@@ -1,7 +1,5 @@
 """Compare: the best versions of several jobs, their curves, and their parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import groupby
 from operator import itemgetter

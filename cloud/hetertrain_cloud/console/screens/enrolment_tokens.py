@@ -1,7 +1,5 @@
 """Enrolment: nodes that wait for approval, their tokens, and certificates that expire."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any

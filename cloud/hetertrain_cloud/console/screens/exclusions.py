@@ -1,7 +1,5 @@
 """The card of a job's page with the vehicles that it leaves out."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Gateways: each with its cell, its link to the cloud, and what it has not delivered yet."""
 
-from __future__ import annotations
-
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.screens import shards

@@ -1,7 +1,5 @@
 """One job: how it stands, how good its model is, and what its nodes do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from operator import itemgetter

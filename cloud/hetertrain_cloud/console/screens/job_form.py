@@ -1,7 +1,5 @@
 """The form of a job, new or changed: by fields or as TOML."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Jobs: their list, and what every screen says of a job: its state, its figures, its actions."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

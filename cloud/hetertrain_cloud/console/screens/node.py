@@ -1,7 +1,5 @@
 """One node: whether it trains and why not, what it does, what happened to it, and its log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any

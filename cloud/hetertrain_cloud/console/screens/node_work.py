@@ -1,7 +1,5 @@
 """The cards of a node's page with its recordings and its contribution to the model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from hetertrain_cloud.client import routes

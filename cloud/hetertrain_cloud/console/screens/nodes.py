@@ -1,7 +1,5 @@
 """Nodes: every node of the fleet, filtered and sorted; what is done to many at once; and a map."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence

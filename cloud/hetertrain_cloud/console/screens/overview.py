@@ -1,7 +1,5 @@
 """Overview: which models vehicles run, what each job does, and why nodes do not train."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 

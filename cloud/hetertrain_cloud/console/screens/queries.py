@@ -1,7 +1,5 @@
 """Fleet statistics: the queries, the dialogs that ask one, and a result with error bars."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Refusals: which updates a job's aggregator refused, why, and what to do about it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from hetertrain_cloud.client import routes

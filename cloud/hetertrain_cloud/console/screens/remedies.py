@@ -3,8 +3,6 @@
 An alert that has neither, such as a full disk, gets a button that shows the steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A data centre's shards, on the screen of gateways: how each is, and draining and removing one."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from hetertrain_cloud.client import routes

@@ -1,7 +1,5 @@
 """Versions of a job: those whose model is kept, all of them, and what one was made of."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """One action on many nodes: a bar with what can be done to those that are chosen in a list."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Charts of a job's history, and a map of nodes, as ECharts takes them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ The browser writes times in the viewer's zone and numbers in the viewer's langua
 its side of each part.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Fields, dialogs, and forms that are sent to the API, whose errors are shown at their fields."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Protocol
 

@@ -4,8 +4,6 @@ The same in three forms: ``Specification`` is what the API takes, ``Entries`` wh
 and then there is a TOML text. Options that are left empty are not in it, and have their defaults.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Container, Iterable, Mapping, Sequence

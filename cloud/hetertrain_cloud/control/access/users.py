@@ -4,8 +4,6 @@ A role is a set of rights. A token has some of its user's rights, for as long as
 Only digests of secrets are stored: passwords by argon2id, random ones by SHA-256.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

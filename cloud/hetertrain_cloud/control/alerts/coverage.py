@@ -1,7 +1,5 @@
 """Checks of the vehicles that fail in a job, or decline it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Checks of what expires: claims, API tokens, single sign-on, certificates and the fleet CA."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from datetime import datetime, timedelta
 

@@ -1,7 +1,5 @@
 """The check of depots. An outage alone is normal, and raises nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 

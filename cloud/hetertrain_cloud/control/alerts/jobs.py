@@ -1,7 +1,5 @@
 """Checks of jobs: failures, progress, divergence, outliers and refused updates."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

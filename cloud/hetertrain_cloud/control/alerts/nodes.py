@@ -1,7 +1,5 @@
 """Checks of the fleet: vehicles, gateways and cells."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 

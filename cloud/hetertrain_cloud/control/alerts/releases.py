@@ -1,7 +1,5 @@
 """Checks of releases: those that wait, stall, fail or decay, and what a restore left behind."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Checks of the cloud itself: broker, leader, disks, files, key holder, sandbox and admin."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator, Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The FastAPI application: its parts, and what holds for every request."""
 
-from __future__ import annotations
-
 from functools import cache, partial
 
 from fastapi import FastAPI, Request, Response

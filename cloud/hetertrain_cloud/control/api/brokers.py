@@ -1,7 +1,5 @@
 """Certificates and access rights for brokers, the cloud's and those of cells."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Annotated

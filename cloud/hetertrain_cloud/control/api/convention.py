@@ -5,8 +5,6 @@ operation, and renders the result; it holds no query. What is refused is a ``Pro
 becomes ``application/problem+json`` with a stable ``code`` (RFC 9457).
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal, cast

@@ -1,7 +1,5 @@
 """Enrolment tokens, enrolment and renewal: how nodes join."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

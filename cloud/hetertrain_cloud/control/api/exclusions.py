@@ -1,7 +1,5 @@
 """Leaving vehicles out of a job, and letting them back in."""
 
-from __future__ import annotations
-
 from fastapi import APIRouter
 from pydantic import Field
 

@@ -1,7 +1,5 @@
 """Files that jobs begin with: packages of code and first models, by their SHA-256."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The fleet in numbers, on the map, and by gateway."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from fastapi import APIRouter, Query

@@ -1,7 +1,5 @@
 """What holds for every request before a route sees it: its origin, and the limits of its body."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Jobs: what each is to do, how it goes, and what it refused."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Annotated, Literal
 

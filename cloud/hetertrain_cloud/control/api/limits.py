@@ -1,7 +1,5 @@
 """How often somebody without a credential may call: limits by address, and by guessed password."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Callable
 from typing import cast

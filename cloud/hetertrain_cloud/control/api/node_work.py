@@ -1,7 +1,5 @@
 """What one node gives to jobs: its recordings, and its share in recent versions."""
 
-from __future__ import annotations
-
 from fastapi import APIRouter
 
 from hetertrain_cloud.control.api.convention import Plane, needs

@@ -1,7 +1,5 @@
 """A release's production error over time."""
 
-from __future__ import annotations
-
 from fastapi import APIRouter
 
 from hetertrain_cloud.control.api.convention import Plane

@@ -1,7 +1,5 @@
 """Queries about tables and models, and their results. The rights are those of jobs."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from fastapi import APIRouter, Path

@@ -1,7 +1,5 @@
 """What proves the origin of a release: its signature, its sealed facts, its code and its files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path

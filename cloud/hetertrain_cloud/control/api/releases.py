@@ -1,7 +1,5 @@
 """Releases: which models are on their way to work in vehicles, and how they do there."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Path, Query, Request

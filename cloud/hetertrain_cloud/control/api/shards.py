@@ -1,7 +1,5 @@
 """The shards of a data centre: their check-ins, and what operators see and order."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Path, Query

@@ -1,7 +1,5 @@
 """The calls by which a terminal uses single sign-on. The browser's part is in the console."""
 
-from __future__ import annotations
-
 from fastapi import APIRouter, Depends, Response
 from pydantic import Field
 

@@ -1,7 +1,5 @@
 """Supervisors, and the moving of jobs between them; only with a ``store_url``."""
 
-from __future__ import annotations
-
 from fastapi import APIRouter
 from pydantic import Field
 

@@ -1,7 +1,5 @@
 """Users, sessions, API tokens, and what each user keeps; and the first admin."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Annotated
 

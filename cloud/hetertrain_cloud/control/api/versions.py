@@ -1,7 +1,5 @@
 """The versions of a job's model: what each was made of, what it measured, and its model."""
 
-from __future__ import annotations
-
 from pathlib import Path as FilePath
 from typing import Annotated
 

@@ -4,8 +4,6 @@ A node may publish in its own name only, and hear only its own inbox and its job
 topics those are follows from its role and jobs. ``BrokerAccess`` makes a broker enforce it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol

@@ -8,8 +8,6 @@ Checked with Mosquitto 2.0.11: a user's rules come before the patterns, and the 
 Every subscription is accepted, and each message, retained or not, is checked as it is delivered.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

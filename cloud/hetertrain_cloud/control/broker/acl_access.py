@@ -8,8 +8,6 @@ An ACL silences a session, and the revocation list refuses the next one, but nei
 The dynamic security plugin does, for a user that it deletes; it is loaded for that alone.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

@@ -2,8 +2,6 @@
 for each group instead of once for each node.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable, Mapping

@@ -10,8 +10,6 @@ is deleted. The plugin writes its whole file for each command, and the broker do
 meanwhile; so a turn changes one user, and a revocation gets the next turn.
 """
 
-from __future__ import annotations
-
 import json
 import queue
 import secrets

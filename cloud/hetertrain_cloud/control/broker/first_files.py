@@ -1,7 +1,5 @@
 """Writes the certificates and the first access rights with which a Mosquitto starts."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 from pathlib import Path

@@ -5,8 +5,6 @@ The control plane hears a vehicle that a broker does not list, because it then s
 as one without a job. Being a guest gives a vehicle no right that its labels do not.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable

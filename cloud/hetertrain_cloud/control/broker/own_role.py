@@ -3,8 +3,6 @@
 The role is stored data: the plugin's file keeps the rules of the release that set the broker up.
 """
 
-from __future__ import annotations
-
 import json
 
 from hetertrain_cloud.control.broker.access import CONTROL, WATCHED

@@ -4,8 +4,6 @@ RabbitMQ matches a regular expression against the routing key, in which dots sep
 ``*`` stands for ``+``. Its ``{username}`` cannot serve: it expands a dot in a name to a separator.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any

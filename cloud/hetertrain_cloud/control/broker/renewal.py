@@ -1,7 +1,5 @@
 """Recognises a broker by its key, and renews its certificate."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Local copies of a bucket's objects, by SHA-256, so that none is ever stale."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

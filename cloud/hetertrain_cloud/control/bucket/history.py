@@ -1,7 +1,5 @@
 """A job's history as the shared database has it."""
 
-from __future__ import annotations
-
 from string import Template
 from typing import Any
 

@@ -9,8 +9,6 @@ and a lease can fence that. Clean-up goes by the rows and never lists the bucket
 what another installation wrote.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import secrets

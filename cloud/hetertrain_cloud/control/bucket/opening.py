@@ -1,7 +1,5 @@
 """Opens the shared store, and refuses settings that disagree with the database about it."""
 
-from __future__ import annotations
-
 import secrets
 
 from sqlalchemy import select

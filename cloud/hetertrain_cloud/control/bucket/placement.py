@@ -10,8 +10,6 @@ A job that has arrived stays, also while its supervisor is away: acknowledged up
 journal on that volume. One that is only assigned has nothing there, and follows whoever is live.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable

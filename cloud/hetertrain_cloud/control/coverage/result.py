@@ -1,7 +1,5 @@
 """The coverage of one result: a job's tally, joined with the evaluation of one version."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """A job's eligible vehicles, counted by their part in it, as the column ``job.tally`` has them."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Mapping

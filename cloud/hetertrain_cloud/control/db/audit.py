@@ -5,8 +5,6 @@ digest of an entry covers the one before it. To alter or drop an entry, all late
 rewritten, and then the newest digest is no longer the one that an auditor noted down.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ One transaction a request. SQLite takes its write lock at the transaction's begi
 writers wait for each other instead of failing; PostgreSQL locks the rows that are asked for.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager

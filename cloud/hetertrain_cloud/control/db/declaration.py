@@ -1,7 +1,5 @@
 """Reads the input that a stored job declares, and what vehicles therefore record for it."""
 
-from __future__ import annotations
-
 from hetertrain._sandbox.task_declaration import TaskDeclaration
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.schemas.options.record_options import RecordOptions

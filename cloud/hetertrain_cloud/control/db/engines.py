@@ -5,8 +5,6 @@ on the server, each new connection reads the password again, and a connection is
 server has become read-only or stays silent.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Generator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The failures of the database and the disk that a caller is told about."""
 
-from __future__ import annotations
-
 import psycopg
 from sqlalchemy.exc import IntegrityError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError

@@ -5,8 +5,6 @@ version did not write reads as its default, and stays absent when the document i
 Keys that are not declared here are kept.
 """
 
-from __future__ import annotations
-
 from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict

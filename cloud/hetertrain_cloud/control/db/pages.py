@@ -1,7 +1,5 @@
 """Reads long lists one page at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ A time in a text is RFC 3339 in UTC, such as ``2026-01-01T12:00:00Z``. The conso
 shows it in the viewer's time zone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 

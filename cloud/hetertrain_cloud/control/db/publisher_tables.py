@@ -1,7 +1,5 @@
 """The table of the publishers' list."""
 
-from __future__ import annotations
-
 from sqlalchemy import LargeBinary
 from sqlalchemy.orm import Mapped, mapped_column
 

@@ -1,7 +1,5 @@
 """The tables of fleet statistics."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from sqlalchemy import JSON, Double, ForeignKey, LargeBinary, String, Text

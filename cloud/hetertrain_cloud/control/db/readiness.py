@@ -1,7 +1,5 @@
 """Whether the database can be used, found out without waiting behind the API's requests."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

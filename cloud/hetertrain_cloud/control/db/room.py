@@ -8,8 +8,6 @@ Room is *short* while the log's blocks or the reserve cannot be replenished. The
 ``Priority`` decides whether it may use what is left.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

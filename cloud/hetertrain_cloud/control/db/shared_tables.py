@@ -1,7 +1,5 @@
 """The tables of an installation with a ``store_url``. On one machine they stay empty."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any

@@ -5,8 +5,6 @@ Alembic migration, in the folder beside this file, for databases that exist by t
 people change has a ``revision``, which is its ETag.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, ClassVar

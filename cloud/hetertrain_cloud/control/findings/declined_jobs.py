@@ -1,7 +1,5 @@
 """What to do about a vehicle that declines a job."""
 
-from __future__ import annotations
-
 from hetertrain_cloud.control.nodes.node_reasons import refusal_of
 from hetertrain_core.base.reasons import Refusal
 from hetertrain_core.identity.fleet_key import FINGERPRINT_SOURCE

@@ -10,8 +10,6 @@ check that fails is the answer, with what to do about it::
 What lies behind a check that fails cannot be known, or does not matter yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime

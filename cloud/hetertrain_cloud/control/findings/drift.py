@@ -5,8 +5,6 @@ the same data. So the remedy for drift is to train on, and not to roll back. Whe
 hold, the divergence must end first.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime
 

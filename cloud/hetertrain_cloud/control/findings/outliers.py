@@ -2,8 +2,6 @@
 version's results say of them. The job's aggregator decides (``evaluation.watch``).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from sqlalchemy import select

@@ -3,8 +3,6 @@
 An aggregator does the same when it starts, but a job may be paused for months before that.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from sqlalchemy import select

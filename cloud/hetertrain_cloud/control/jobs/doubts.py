@@ -2,8 +2,6 @@
 and no part of a release's manifest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from hetertrain_cloud.control.db.problems import some_names

@@ -3,8 +3,6 @@
 The database has the truth. The job's supervisor passes it on (``server.exclusions``).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from functools import cache

@@ -2,8 +2,6 @@
 model is bad in one region, or for one type of vehicle.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterator

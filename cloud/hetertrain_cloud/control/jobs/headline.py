@@ -1,7 +1,5 @@
 """A job's headline metric, from what its aggregator has stored and what the job declares now."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import dataclass

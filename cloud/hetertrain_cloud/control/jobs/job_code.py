@@ -8,8 +8,6 @@ The order to train follows the assignments (``leader.orders``). A vehicle that m
 tells the new package's versions from the old one's (``protocol.code_mark``).
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A job keeps the declaration beside its specification, and what vehicles record i
 So a specification can be sent back with other code or parameters, and the recording follows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from hetertrain._sandbox.task_bases import is_signal_task

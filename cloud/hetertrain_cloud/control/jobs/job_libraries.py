@@ -1,7 +1,5 @@
 """Compares the libraries of a job's package with its vehicles' inventories, and with the cloud."""
 
-from __future__ import annotations
-
 import json
 import zipfile
 import zlib

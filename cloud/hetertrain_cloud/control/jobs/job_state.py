@@ -2,8 +2,6 @@
 still holds depends on who is heard now.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 

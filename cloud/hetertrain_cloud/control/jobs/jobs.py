@@ -9,8 +9,6 @@
              failed (and tried again)
 """
 
-from __future__ import annotations
-
 import secrets
 import shutil
 from collections.abc import Collection, Mapping, Sequence

@@ -2,8 +2,6 @@
 if they are promoted. A job's ``Models`` are its folder, or its part of a shared store.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """Reads what one node gives to jobs: its recordings, and its share in recent versions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import accumulate
 from typing import Any

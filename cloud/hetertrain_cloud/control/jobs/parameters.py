@@ -1,7 +1,5 @@
 """Asks a job's task for its parameters, its headline metric and the layout of its model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path

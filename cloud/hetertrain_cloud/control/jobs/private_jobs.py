@@ -1,7 +1,5 @@
 """What the control plane checks, completes and warns of in a job's ``[privacy]``."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Lists what a job's aggregator has refused, and explains each reason."""
 
-from __future__ import annotations
-
 from hetertrain_cloud.control.db.pages import page_of
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.stores import Stores

@@ -5,8 +5,6 @@ as few as it can. Nothing here depends on time or on chance, so that every contr
 same split. ``leader.splitter`` chooses the vehicles and stores the result.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

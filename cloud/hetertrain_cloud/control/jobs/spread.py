@@ -1,7 +1,5 @@
 """The distribution of a value over vehicles, in a size that does not grow with the fleet."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Collection

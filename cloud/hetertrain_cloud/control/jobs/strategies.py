@@ -1,7 +1,5 @@
 """Checks a job's custom strategy before an aggregator depends on it."""
 
-from __future__ import annotations
-
 from hetertrain._sandbox.strategy_process import strategy_failure
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_core.base.text import without_middle

@@ -2,8 +2,6 @@
 unsuitable one, and for the aggregator, which keeps noise from the frozen parameters.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Mapping

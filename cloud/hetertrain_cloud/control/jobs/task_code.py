@@ -4,8 +4,6 @@ The control plane runs no user code. Each question starts a process, in which a 
 sandbox like a vehicle's, and an installed task is trusted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Fetches a version's model, keeps it, or lets its job continue from it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from hetertrain_cloud.control.db.tables import Job

@@ -14,8 +14,6 @@ the key's owner can use the certificate. So a repeated request gets the same ans
 needs no other credential. Nor does a node get more certificates by asking more often.
 """
 
-from __future__ import annotations
-
 import hmac
 import ipaddress
 import re

@@ -8,8 +8,6 @@ A shard or a depot is one node, although it enrols a further gateway for each jo
 counts only among the nodes of its job, where it stands for its shard.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Lists the gateways, with what they report of their cells."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from sqlalchemy import select

@@ -12,8 +12,6 @@ Going offline, loading and moving to another job change nothing, because an agen
 failures at each start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import StrEnum
 from threading import Lock

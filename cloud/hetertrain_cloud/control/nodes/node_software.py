@@ -1,7 +1,5 @@
 """Stores each node's software version, so that it is known while the node is parked."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from threading import Lock
 

@@ -1,7 +1,5 @@
 """The vehicles that a job's aggregator should expect, though it has not heard them yet."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from sqlalchemy import select

@@ -1,7 +1,5 @@
 """What vehicles have said of releases and the database does not have yet."""
 
-from __future__ import annotations
-
 from threading import Lock
 from typing import NamedTuple
 

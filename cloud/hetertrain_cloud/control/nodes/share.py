@@ -1,7 +1,5 @@
 """A vehicle's place among jobs, as the control plane stores it in the column ``node.share``."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

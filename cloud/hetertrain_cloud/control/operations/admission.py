@@ -1,7 +1,5 @@
 """Gives a node its certificate, and tells it what it may do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from sqlalchemy import select

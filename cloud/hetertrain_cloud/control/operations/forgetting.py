@@ -8,8 +8,6 @@ The request deletes the node and leaves a ``ForgottenNode``, which says what is 
 later step may be repeated, and is noted only when it is durable, so a crash loses nothing.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 

@@ -5,8 +5,6 @@ metric and frozen tensors. The task's process builds the model, and converts old
 The file records its origin and its source, so that the same request does not make it again.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path

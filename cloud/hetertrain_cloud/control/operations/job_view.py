@@ -1,7 +1,5 @@
 """How the API shows a job: with its state, fleet, results, findings and releases."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import replace

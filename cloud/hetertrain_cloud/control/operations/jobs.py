@@ -1,7 +1,5 @@
 """Creates, changes and deletes jobs. Slow checks come first, outside any transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Creates the first admin, and checks passwords before a login or a change to an account."""
 
-from __future__ import annotations
-
 import hmac
 import math
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The Prometheus gauges, which are recomputed on each scrape."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from math import nan
 

@@ -1,7 +1,5 @@
 """Finds the file that a job's ``initial_model`` names: an upload, a version or a release."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

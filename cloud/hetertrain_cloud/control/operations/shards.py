@@ -1,7 +1,5 @@
 """Answers a shard's check-in or removes the shard, and tells the broker about its gateways."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 

@@ -3,8 +3,6 @@
 An unknown job or version raises a ``ProblemError`` (404).
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from functools import partial

@@ -1,7 +1,5 @@
 """How the API shows evaluations and measurements, whether they are plain or private."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hetertrain_cloud.control.queries.job_results import PrivateRecord

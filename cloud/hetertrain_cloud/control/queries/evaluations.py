@@ -1,7 +1,5 @@
 """Private evaluation: the query "evaluate version N", asked by an operator or at a job's end."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from dataclasses import dataclass

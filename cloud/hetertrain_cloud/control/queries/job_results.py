@@ -4,8 +4,6 @@ An aggregator alone writes its history, and has ended when the last version is e
 join the two, and get records like those of a plain job's evaluations on nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property

@@ -3,8 +3,6 @@
 The query itself records that this was done, so no restart or other replica repeats it.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from sqlalchemy import select

@@ -1,7 +1,5 @@
 """Finds the versions that ``best`` and ``latest`` stand for."""
 
-from __future__ import annotations
-
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.discarded import ancestry_of

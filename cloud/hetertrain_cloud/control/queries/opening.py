@@ -4,8 +4,6 @@ No transaction is open while the key holder is called. It answers a repeated cal
 that a kill or a change of leader interrupts is simply taken again.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Stores what vehicles reply. A report is durable before its receipt leaves."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cryptography import x509

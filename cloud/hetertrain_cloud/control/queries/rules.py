@@ -1,7 +1,5 @@
 """What operators may do with queries."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Refuses a step of a release that has a known fault, or records the user who accepted it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from hetertrain_cloud.control.db.audit import Change

@@ -4,8 +4,6 @@ Agents acknowledge no order, and a depot that holds one has not passed it on to 
 So only a vehicle's own heartbeat confirms: it names the release as rolled back, or not at all.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from sqlalchemy import select

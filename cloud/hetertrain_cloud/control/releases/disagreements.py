@@ -1,7 +1,5 @@
 """The fleet's disagreement of a release with its predecessor, and rules that lack evidence."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from statistics import median

@@ -1,7 +1,5 @@
 """What a release's vehicles would run without it, and what they do run after a take-back."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass

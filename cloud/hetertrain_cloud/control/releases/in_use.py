@@ -1,7 +1,5 @@
 """Which releases the fleet's vehicles run, by their last reports."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 

@@ -4,8 +4,6 @@ The leader's ``Rollouts`` writes both. Requests, alerts and scrapes only read th
 them has to go through the fleet's records.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """How the API shows releases, and what their vehicles have reported."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Which versions of a job its vehicles are told to run, and which were taken back."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from sqlalchemy import select

@@ -4,8 +4,6 @@
 From ``rolling_out`` on, ``rollout.rollout`` decides.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -4,8 +4,6 @@ Both are computed from the vehicles' records when somebody asks. A promotion, a 
 retirement store them in the release's origin, without vehicles' names.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Literal

@@ -4,8 +4,6 @@ Each vehicle is judged alone, because a median hides a third of the fleet. This 
 never removes a model.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from math import inf, isfinite

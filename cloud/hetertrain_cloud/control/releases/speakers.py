@@ -7,8 +7,6 @@ message could speak for all cars on holiday: another gateway's week begins only 
 the vehicle.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, fields
 from datetime import UTC, datetime, timedelta

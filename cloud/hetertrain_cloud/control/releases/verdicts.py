@@ -1,7 +1,5 @@
 """The stored records of ``rollout.rollout``: what each vehicle has found of each release."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields

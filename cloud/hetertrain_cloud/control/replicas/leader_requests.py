@@ -4,8 +4,6 @@ Only the leader changes rights at the broker: its reconciliation would undo, or 
 over, what another process changes at the same time.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Collection, Sequence

@@ -4,8 +4,6 @@
 ``leader.election.Election`` takes its place.
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
 from contextlib import AbstractContextManager, nullcontext

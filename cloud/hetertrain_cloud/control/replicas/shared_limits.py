@@ -1,7 +1,5 @@
 """Limits on logins and guessed passwords that all replicas count together, in PostgreSQL."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

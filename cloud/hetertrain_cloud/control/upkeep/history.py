@@ -3,8 +3,6 @@
 One row every five minutes. While the broker cannot be heard, nothing is known, and no row is added.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 

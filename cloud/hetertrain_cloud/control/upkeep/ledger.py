@@ -3,8 +3,6 @@
 Requests, alerts and supervisors read only the stored tally, so none goes through the fleet.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from collections.abc import Container, Mapping

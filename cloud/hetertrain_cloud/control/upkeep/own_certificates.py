@@ -1,7 +1,5 @@
 """Keeps the cloud's own certificates current, and with them what the control plane has signed."""
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import replace
 from pathlib import Path

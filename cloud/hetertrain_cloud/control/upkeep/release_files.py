@@ -1,7 +1,5 @@
 """The files of releases: exported by the job's task, and packed for their way to vehicles."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping
 from contextlib import suppress

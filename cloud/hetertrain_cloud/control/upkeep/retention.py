@@ -1,7 +1,5 @@
 """Deletes what has outlived its bound. Users' records go only if a setting says so."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ The upkeep thread owns it, and is the only writer of verdicts and field errors b
 ``forgetting``. It keeps a copy of them, which changes only after the database has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache

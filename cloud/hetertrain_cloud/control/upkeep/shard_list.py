@@ -1,7 +1,5 @@
 """Keeps the list of shards current; part of the leading control plane's upkeep."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from hetertrain_cloud.control import shards

@@ -9,8 +9,6 @@ Each move costs a vehicle a whole model, so a job gets its vehicles back once a 
 an operator starts or changes it. Vehicles that no other job wants never move.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from sqlalchemy import select

@@ -1,7 +1,5 @@
 """``hetertrain broker definitions``: users and permissions for a RabbitMQ of the operator's."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

@@ -1,7 +1,5 @@
 """Checks a new enrolment token, which tells a node what to trust, before it is printed."""
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """``node forget``: asks for confirmation, and waits for the erasure."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from time import monotonic, sleep

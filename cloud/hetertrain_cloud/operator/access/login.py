@@ -6,8 +6,6 @@ The terminal opens no port, so this also works over SSH. As in PKCE, the code is
 random verifier that only this process knows.
 """
 
-from __future__ import annotations
-
 import argparse
 import getpass
 import hashlib

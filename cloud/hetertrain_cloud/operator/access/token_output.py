@@ -1,7 +1,5 @@
 """Hands a new token to the operator: on standard output, or in a private file."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

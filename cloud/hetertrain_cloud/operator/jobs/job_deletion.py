@@ -1,7 +1,5 @@
 """``job delete``, which asks first if vehicles run its release, or if a model would be lost."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

@@ -1,7 +1,5 @@
 """``job package``: writes what ``job create`` would send, for a backend to upload."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -1,7 +1,5 @@
 """``job create`` and ``job change``: build a job's specification, upload its code, and send it."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

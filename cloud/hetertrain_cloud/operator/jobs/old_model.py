@@ -1,7 +1,5 @@
 """What ``--initial-model`` names: a file on this machine, or a version or release in the cloud."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import tempfile

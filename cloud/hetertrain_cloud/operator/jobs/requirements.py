@@ -4,8 +4,6 @@ Vehicles read only the result, in the package's outline. A package that was made
 keeps running, whatever its ``requirements.txt`` says.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from importlib.metadata import PathDistribution

@@ -1,7 +1,5 @@
 """``--scaling``: a question's means and standard deviations as a task's parameters."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Container

@@ -1,7 +1,5 @@
 """Makes a signed package of a task on an operator's machine, after a rehearsal."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import sys

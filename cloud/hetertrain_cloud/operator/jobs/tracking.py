@@ -10,8 +10,6 @@ Neither tracker can change a run's parameters. They are therefore those that the
 later values are recorded beside them.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

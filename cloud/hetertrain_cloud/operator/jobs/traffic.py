@@ -1,7 +1,5 @@
 """The estimate of traffic that ``job create`` prints for the enrolled fleet."""
 
-from __future__ import annotations
-
 from math import prod
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """``hetertrain new``: writes the files of ``template``, and sample data for three vehicles."""
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

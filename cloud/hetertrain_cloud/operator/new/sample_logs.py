@@ -1,7 +1,5 @@
 """Generated CAN logs for ``hetertrain new --signals``, as ``candump -l`` writes them."""
 
-from __future__ import annotations
-
 import math
 import random
 import struct

@@ -1,7 +1,5 @@
 """``stats`` and ``version evaluate``, which ask a query, and the commands for asked ones."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A result's histograms with error bars, as SVG. An operator's machine has no plotting library."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from pathlib import Path

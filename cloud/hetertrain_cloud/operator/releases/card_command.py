@@ -1,7 +1,5 @@
 """``release card``: verifies what made a release, and writes it as JSON and as Markdown."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

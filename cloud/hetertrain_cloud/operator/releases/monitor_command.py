@@ -1,7 +1,5 @@
 """``release monitor``: a release's production error, by label and over time."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from typing import TYPE_CHECKING

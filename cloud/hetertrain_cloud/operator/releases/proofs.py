@@ -1,7 +1,5 @@
 """Verifies the control plane's proof that a publisher has signed a release."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator
 from dataclasses import dataclass

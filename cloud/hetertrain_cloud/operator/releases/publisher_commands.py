@@ -1,7 +1,5 @@
 """The commands that manage publishers."""
 
-from __future__ import annotations
-
 import argparse
 import base64
 import sys

@@ -4,8 +4,6 @@ The fleet key and publishers' keys are in ``publishers`` beside what ``login`` k
 is ever sent anywhere.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Creates releases, and signs their manifests on an operator's machine."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import re

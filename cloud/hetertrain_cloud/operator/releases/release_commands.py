@@ -3,8 +3,6 @@
 Signing and verifying are imported on use, because every command loads this module.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from contextlib import suppress

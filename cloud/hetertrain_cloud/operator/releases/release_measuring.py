@@ -6,8 +6,6 @@ has signed, and runs in the dry run's sandbox. The cloud gets figures only, and 
 which could quote the data.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Decides whether a publisher signs a rule that the cloud has filled in."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

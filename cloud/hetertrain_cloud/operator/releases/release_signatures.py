@@ -4,8 +4,6 @@ Nothing here contacts the cloud, so a command checks the same whether it has ask
 read a saved answer.
 """
 
-from __future__ import annotations
-
 import base64
 import sys
 import time

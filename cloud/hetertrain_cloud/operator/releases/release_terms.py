@@ -3,8 +3,6 @@
 The other fields of a manifest describe the exported model, which only the cloud knows.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from dataclasses import asdict, dataclass

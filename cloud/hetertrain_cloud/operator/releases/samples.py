@@ -1,7 +1,5 @@
 """Remembers each job's ``--sample`` on this machine. The cloud must not choose what is read."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

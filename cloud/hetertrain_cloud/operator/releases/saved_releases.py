@@ -3,8 +3,6 @@
 Each function returns a request's body. The file is trusted no more than the cloud is.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

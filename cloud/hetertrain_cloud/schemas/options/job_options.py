@@ -2,8 +2,6 @@
 aggregator's settings have the same options.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

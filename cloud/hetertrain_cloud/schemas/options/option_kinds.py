@@ -4,8 +4,6 @@ The declaration is part of the option's JSON schema. Supervisor, control plane, 
 manual's reference read it from there, and keep no lists of options.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cache

@@ -1,7 +1,5 @@
 """The table ``[privacy]`` of a job, and what follows from it."""
 
-from __future__ import annotations
-
 import math
 from typing import Literal, Self
 

@@ -1,7 +1,5 @@
 """The table ``[record]`` of a job, and the words for how recording stands in the fleet."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -4,8 +4,6 @@ It has a thread of its own, so a slow key holder holds up no other upkeep. Whom 
 in memory only: the next leader asks again, and a vehicle repeats its reply at no further cost.
 """
 
-from __future__ import annotations
-
 import math
 import queue
 import threading

@@ -8,8 +8,6 @@ The leader also adds to each depot's record (``control.depots``) what only the b
 calls a connected depot until it has confirmed its orders.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -12,8 +12,6 @@ A leader can be paused between any check and its action, so three things make la
   have replaced a retained one, or changed rights.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import AbstractContextManager, suppress

@@ -3,8 +3,6 @@
 Every replica hears the whole fleet, so that its API can answer. Only the leader writes that down.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

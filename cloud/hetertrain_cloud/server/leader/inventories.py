@@ -1,7 +1,5 @@
 """Stores vehicles' inventories, and asks for those that the database lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from sqlalchemy import select, update

@@ -1,7 +1,5 @@
 """The way to the broker for what only the leader may send."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from hetertrain_core.protocol.link_events import Outgoing

@@ -1,7 +1,5 @@
 """Takes what the control plane hears from the broker: heartbeats, statuses, reports and logs."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterable

@@ -5,8 +5,6 @@ All are signed and numbered, and the broker retains them. They are sent when the
 where the broker may have failed to retain them (``repeats``).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace

@@ -4,8 +4,6 @@ Whoever carries a request is trusted with nothing. The request passes the same c
 and the answer contains only certificates, which are public.
 """
 
-from __future__ import annotations
-
 import threading
 from itertools import islice
 

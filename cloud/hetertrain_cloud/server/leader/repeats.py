@@ -5,8 +5,6 @@ receive it, but a parked vehicle would find the previous one. Agents do not ackn
 delivery is inferred from heartbeats, which works with agents of every version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A node that refuses an order as old returns the one that it holds (``link.held_o
 control plane's own signature counts, so neither a node nor a broker can choose a number.
 """
 
-from __future__ import annotations
-
 import threading
 
 from sqlalchemy import select, update

@@ -5,8 +5,6 @@ heartbeats which jobs a vehicle does not take. It reads only what a pinned vehic
 job, cell, refusals and count of updates, and whether it is online.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections import Counter, defaultdict

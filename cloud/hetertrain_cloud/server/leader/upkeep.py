@@ -5,8 +5,6 @@ Every replica renews its own certificates. The rest is the leader's, which begin
 no memory of an earlier one.
 """
 
-from __future__ import annotations
-
 import ssl
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """What a job's store says about BatchNorm's statistics, for a restart and for the job's status."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 

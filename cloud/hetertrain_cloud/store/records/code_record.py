@@ -4,8 +4,6 @@ The control plane numbers a job's codes from 0, and knows the task of each. A jo
 never changed has no note.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass

@@ -3,8 +3,6 @@
 It names no node, so erasing a vehicle leaves it as it is.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from pydantic import TypeAdapter

@@ -1,7 +1,5 @@
 """A version's evaluation as the job's history keeps it, and as every reader gets it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

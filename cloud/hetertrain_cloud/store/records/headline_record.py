@@ -1,7 +1,5 @@
 """The headline metric as a job's aggregator has stored it."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The note that a job's journal has replayed to another model than its history names."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass
 

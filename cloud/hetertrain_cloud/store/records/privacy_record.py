@@ -3,8 +3,6 @@
 Both are notes of the job's store, so they have checksums, and go wherever its history goes.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterable

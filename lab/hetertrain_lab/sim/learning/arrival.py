@@ -4,8 +4,6 @@ Tables are revealed row by row, or any files one by one, in a folder of the simu
 brings its own data reads the labels ``arrived`` and ``drift``.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Deals the rows of one table to simulated vehicles, each of which gets a data folder."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -2,8 +2,6 @@
 object, model and personal tensors, and the cloud has its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace

@@ -4,8 +4,6 @@ A vehicle's data directory is a tree of links to its files. So nothing is copied
 task creates there do not land in the user's folder.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Iterable, Iterator

@@ -8,8 +8,6 @@ A trainer returns by itself when it is used. It leaves only in ``make_room``, wh
 not be called during another vehicle's step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from itertools import chain

@@ -1,7 +1,5 @@
 """What a simulated vehicle's trainer leaves to its next one, without model, optimiser and data."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from hetertrain_core.learning.layout import Array

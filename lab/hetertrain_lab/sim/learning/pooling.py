@@ -5,8 +5,6 @@ statistics, and the pooled model would suffer as the fleet does. A task only giv
 so they are taken apart here, where a check shows that this keeps their meaning.
 """
 
-from __future__ import annotations
-
 from collections import UserDict, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy

@@ -1,7 +1,5 @@
 """The loss and the learning rate of a simulated fleet's steps, over time."""
 
-from __future__ import annotations
-
 from array import array
 from dataclasses import dataclass
 

@@ -2,8 +2,6 @@
 gradients or from a synthetic objective.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Collection, Mapping

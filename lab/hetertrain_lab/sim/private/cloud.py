@@ -1,7 +1,5 @@
 """The aggregator of a simulated private job."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver

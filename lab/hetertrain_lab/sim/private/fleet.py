@@ -1,7 +1,5 @@
 """The processes of a private job, and what must hold at its end."""
 
-from __future__ import annotations
-
 from collections import Counter
 from math import isfinite
 

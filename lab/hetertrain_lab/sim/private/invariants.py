@@ -4,8 +4,6 @@ The ledger follows each report from its vehicle's budget over the wire and the k
 version. It keeps its own counts, and takes none from the parties that it checks.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

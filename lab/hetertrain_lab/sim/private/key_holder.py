@@ -1,7 +1,5 @@
 """A simulated job's key holder: production's, with seeded noise, outages and lost answers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

@@ -1,7 +1,5 @@
 """The vehicles of a simulated private job: production's driver and budget, and a trainer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

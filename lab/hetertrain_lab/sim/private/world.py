@@ -1,7 +1,5 @@
 """What the processes of a private job share beside a ``World``: options, key holder and ledger."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import partial
 from pathlib import Path

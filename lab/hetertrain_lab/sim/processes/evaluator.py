@@ -1,7 +1,5 @@
 """The cloud's evaluator in virtual time, where the service has a thread."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

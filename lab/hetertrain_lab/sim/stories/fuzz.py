@@ -6,8 +6,6 @@ fails. Some seeds also run a fleet behind depots (``depots``), or send hostile v
 node (``hostile``).
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A vehicle's held-out outputs pass through the calibration that vehicles use, one
 error is counted before its truth is learnt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any

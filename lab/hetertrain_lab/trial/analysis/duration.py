@@ -4,8 +4,6 @@ Every value of the metric here was measured in a simulation. No curve is extrapo
 are unknown wherever no simulation has shown them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import accumulate

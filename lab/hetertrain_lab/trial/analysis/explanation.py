@@ -6,8 +6,6 @@ dealt data, neither BatchNorm nor a fast vehicle could do harm, and a longer run
 of each. Those two therefore share their gain with the data (``_divide``).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import inf
 

@@ -4,8 +4,6 @@ The trial measures the task, and ``hetertrain_cloud.forecast`` projects the cost
 days come from ``duration``.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial

@@ -5,8 +5,6 @@ a difference, a comparison with the chosen classes, or a function of ``hetertrai
 other operand must equal what the model has returned since the last truth.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any

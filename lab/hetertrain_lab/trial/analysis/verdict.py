@@ -1,7 +1,5 @@
 """What a trial's figures mean, and the one command to run next."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Iterable, Mapping

@@ -9,8 +9,6 @@ Distances are in standard deviations of a class's examples, along the directions
 classes within a vehicle. They are corrected for the noise of a centre with few examples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations, groupby

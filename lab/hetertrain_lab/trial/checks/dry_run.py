@@ -2,8 +2,6 @@
 task that is not ready to be sent. It also runs on machines without a sandbox.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Finds a split that holds out rows that a vehicle has trained on while it had less data."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from contextlib import suppress

@@ -6,8 +6,6 @@ separate the classes, as with images, the inputs of a trained model's last layer
 trains that model alone, because conflicting codes may keep a model from separating anything.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

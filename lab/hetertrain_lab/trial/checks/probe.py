@@ -1,7 +1,5 @@
 """The check before a trial trains: which vehicles can run the task, and how fast is a step?"""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ The dry run has made the same checks, but after a few steps. Only now does the m
 metrics that a file can lose, and the task the late epochs in which it may fit a threshold.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path

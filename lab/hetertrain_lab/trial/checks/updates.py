@@ -1,7 +1,5 @@
 """What became of a trial's updates: how many were clamped or refused, why, and what to do."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from hetertrain_cloud.text.refusal_help import explanation

@@ -1,7 +1,5 @@
 """Tells whether two vehicles' fits would give the same value different meanings."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ An altered result keeps the order and the grouping of values, so that rows stay 
 numbers and divisors are doubled, codes are raised by one, and dummy columns change places.
 """
 
-from __future__ import annotations
-
 import builtins
 import sys
 from collections.abc import Callable, Iterator, KeysView

@@ -8,8 +8,6 @@ Codes that are proven to feed the model are an error. A scaler is a warning, bec
 adapt to each vehicle's sensors on purpose, and its application may do the same.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

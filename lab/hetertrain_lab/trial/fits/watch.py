@@ -1,7 +1,5 @@
 """Collects the fits that a task's code makes, by their place in that code."""
 
-from __future__ import annotations
-
 import inspect
 import sysconfig
 import warnings

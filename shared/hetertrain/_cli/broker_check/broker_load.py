@@ -1,7 +1,5 @@
 """The flags with which ``hetertrain broker check`` is told of a fleet, and what it says of one."""
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import asdict, dataclass
 from math import ceil

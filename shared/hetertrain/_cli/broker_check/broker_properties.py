@@ -1,7 +1,5 @@
 """What the product needs of a broker or benefits from, and what follows where it is lacking."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

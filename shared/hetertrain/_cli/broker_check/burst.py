@@ -1,7 +1,5 @@
 """Sends one bounded burst of numbered messages through a broker, and records what happens."""
 
-from __future__ import annotations
-
 import secrets
 import statistics
 import threading

@@ -1,7 +1,5 @@
 """``hetertrain broker check``, which every installation has."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -5,8 +5,6 @@ over several periods, for updates and versions that fill their byte budgets. The
 ``hetertrain broker check`` both use this module, and tests compare it with simulated fleets.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import ceil
 

@@ -5,8 +5,6 @@ from this machine or its network. So it counts only if the round trip does not e
 same load is clearly faster when it is spread over several connections.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Iterable

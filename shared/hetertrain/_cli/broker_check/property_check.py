@@ -4,8 +4,6 @@ A fleet's credential suffices and a running fleet is not disturbed: client ids a
 go to the credential's own probe or status topic, with a cell or job that cannot exist.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable

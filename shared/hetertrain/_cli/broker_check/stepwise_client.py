@@ -1,7 +1,5 @@
 """A connection that is used step by step, each step with a deadline: for checks of a broker."""
 
-from __future__ import annotations
-
 import queue
 import time
 from collections.abc import Callable

@@ -6,8 +6,6 @@ no session: a running agent of the node is not disturbed. What is published to t
 empty message, which every receiver of this protocol drops and counts.
 """
 
-from __future__ import annotations
-
 import queue
 import secrets
 import socket

@@ -2,8 +2,6 @@
 certificate, control plane.
 """
 
-from __future__ import annotations
-
 import datetime
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Finds out why a machine's sandbox or GPU cannot be used, and words the remedy."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -5,8 +5,6 @@ All checks run at the same time, each until its own deadline, so the whole ends 
 The checks are those of ``checks_node`` and ``checks_link``; a part adds its own.
 """
 
-from __future__ import annotations
-
 import argparse
 import queue
 import threading

@@ -1,7 +1,5 @@
 """A clip: one camera's frames in a video, a folder of images or an MCAP topic."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Finds the videos, images and MCAP files in a folder, and indexes them as clips."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from fnmatch import fnmatchcase

@@ -1,6 +1,6 @@
 """Camera frames with their times and labels, as a data set that decodes them on demand."""
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` must work without the late imports.
 
 import operator
 from collections.abc import Iterable, Iterator, Sequence

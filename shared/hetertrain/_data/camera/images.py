@@ -1,7 +1,5 @@
 """Decodes JPEG, PNG and WebP images through Pillow, and makes a clip of a folder of them."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -1,7 +1,5 @@
 """Matches frames to trips by their time, and explains those that match none."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The scale never depends on the data, because a value must mean the same in all vehicles.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

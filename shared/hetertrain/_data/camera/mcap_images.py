@@ -4,8 +4,6 @@ A frame has its capture stamp or its log time, by the same rule as signals. The 
 each image's bytes are, so reading them needs no schema. The images of one chunk are a run.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from array import array

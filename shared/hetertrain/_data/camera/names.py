@@ -1,7 +1,5 @@
 """Orders and groups camera files by their names. ``logs.name_times`` reads the times in them."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from functools import partial

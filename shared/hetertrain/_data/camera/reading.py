@@ -1,6 +1,6 @@
 """``hetertrain.read_frames``: the camera frames of a node or a folder, labelled by trips."""
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` must work without the late imports.
 
 import math
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ A video decodes only from a keyframe on, so a random frame costs half of its run
 runs decodes each frame once, and a buffer then mixes the frames of many runs into each batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import chain

@@ -4,8 +4,6 @@ A path in a cell is often that of another machine, or only a name. So a column's
 from the folder that has such names and fits the path and the table's own place best.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Gives a folder's videos and images their times: by ``time_of``, by a table, or by their names."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator

@@ -7,8 +7,6 @@ and packets of AVI files and raw streams.
 No file stays open, so deleting one frees its space, and ``DataLoader`` workers share no handle.
 """
 
-from __future__ import annotations
-
 import zlib
 from array import array
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Opens a video through PyAV, and decodes its packets up to the first damage."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path

@@ -8,8 +8,6 @@ an open GOP, so damage in one group never moves another's frames. Only the decod
 within a group that has B-frames, so such a file is decoded once for its index.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Iterator

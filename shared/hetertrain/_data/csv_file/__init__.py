@@ -8,8 +8,6 @@ Time and memory are linear in the size of the file.
 It may import what ``_data`` may.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import re

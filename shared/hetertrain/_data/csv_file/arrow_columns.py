@@ -1,7 +1,5 @@
 """The columns of a CSV file that pyarrow has split, whose cells stay in its arrays."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any

@@ -6,8 +6,6 @@ bytes interrupt is skipped. A row that ends early is filled with empty cells, un
 row with too many cells is skipped; two in a row, or more than one in ten, are an error.
 """
 
-from __future__ import annotations
-
 import csv
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What a cell's text shows: a number and its decimal mark, a time, a quantity or a unit."""
 
-from __future__ import annotations
-
 import re
 from typing import Literal
 

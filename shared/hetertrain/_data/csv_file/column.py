@@ -4,8 +4,6 @@ A *plain* cell is a finite number that ``float`` reads as it stands, given the c
 mark. The rules for a cell's number agree with ``float`` on all of them except those like ``1.250``.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """A table's bytes, unpacked and checked. Wherever bytes were lost, the result has a NUL."""
 
-from __future__ import annotations
-
 import bz2
 import codecs
 import errno

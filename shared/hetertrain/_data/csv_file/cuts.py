@@ -8,8 +8,6 @@ above it. Two are enough if a trailing zero shows that the number of decimals is
 the cell ends in a dangling sign or decimal mark.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ The evidence is the *typed* columns: those that hold numbers or times in the lat
 A header has text in them, and data has values.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Tells whether two names of columns differ only by a unit or by their spelling."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from contextlib import suppress

@@ -5,8 +5,6 @@ because a program that writes decimals gives neither: whole numbers beside a tra
 ``2`` and ``1.250``, and hundreds beside small fractions, as in ``990`` and ``1.251``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 

@@ -4,8 +4,6 @@ A file is *regular* if ``CsvBody`` would skip none of its rows but empty ones an
 and each row is one line with one cell for each column. All other files are left to ``CsvBody``.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Joins the sections of a file whose logger restarted with other columns, as Torque does."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections import Counter

@@ -7,8 +7,6 @@ thousands or a split text. It stays unnoticed if every row has one unquoted deci
 rows leave out the empty column's separator.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Finds subtotals whose labels say nothing, as a month below its days or a pivot table's groups."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

@@ -8,8 +8,6 @@ chance, in bits: next to nothing for 1, 2 and 3, and over ten for a sum of eight
 with the same word are judged together, so that a chance agreement among a brand's rows drops none.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from bisect import bisect_left

@@ -1,8 +1,6 @@
 """The words with which spreadsheets, reports and pandas label a row that summarises others."""
 # ruff: noqa: RUF001
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """What only a whole table shows: each column's decimal mark, and the rows that summarise others."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice

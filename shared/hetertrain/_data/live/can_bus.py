@@ -1,7 +1,5 @@
 """Receives frames from a CAN bus or replays a log, with the extra ``can``. It never sends."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

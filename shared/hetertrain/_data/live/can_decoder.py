@@ -4,8 +4,6 @@ The decoder keeps the newest frame of each wanted message, and decodes those whe
 time passes a row. So a busy bus costs little, and rows do not depend on when the process runs.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection

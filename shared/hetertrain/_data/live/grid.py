@@ -3,8 +3,6 @@
 Rows lie on the source's own clock if it has one, and otherwise on that of the reports' arrival.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace

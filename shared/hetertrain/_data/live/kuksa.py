@@ -1,7 +1,5 @@
 """Signals from a KUKSA databroker, through its own client (extra ``kuksa``)."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading

@@ -1,7 +1,5 @@
 """The owner's settings for live signals, and how a running agent publishes its own."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress

@@ -7,8 +7,6 @@ On a busy computer, newer values may wait in a socket while that thread reports 
 source notes when it last found nothing waiting, and says when it is late.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 import selectors

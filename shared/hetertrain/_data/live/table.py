@@ -1,7 +1,5 @@
 """The reports that sources make, and the table that holds each signal's newest value."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

@@ -4,8 +4,6 @@ An entry has a line with its source's path, a line of JSON, the float32 rows and
 synced: one that a power cut tore fails its checksum, and is decoded again.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import json

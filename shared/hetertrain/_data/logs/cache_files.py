@@ -3,8 +3,6 @@
 An entry's name begins with a digest of its source's real path, and its first line is that path.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -14,8 +14,6 @@ by name. For signals below 1 Hz, 2.5 periods replace 2.5 s. Files that continue 
 are split by day.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from bisect import bisect_left

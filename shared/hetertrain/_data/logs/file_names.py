@@ -3,8 +3,6 @@
 Files whose paths differ only in such words belong to one drive, and are read as one log.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence

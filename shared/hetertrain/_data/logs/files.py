@@ -1,7 +1,5 @@
 """Finds the logs in a folder, and decodes one with its format."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Lists the files below a data folder, and names the folders that it leaves out."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Sequence
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """A decoded log: its signals with their raw samples, and how they are named."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -3,8 +3,6 @@
 One name can have several readings, so names that differ only in numbers are judged as a series.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter, defaultdict

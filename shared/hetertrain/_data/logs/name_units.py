@@ -4,8 +4,6 @@ Many units are also words or labels, such as ``F`` for front. Such an ending cou
 unit of the requested quantity, and if no other signal shows it to be a label, as ``Temp R`` does.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Draws a ``LogSurvey``: a small chart for each signal, over the files one after the other."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from itertools import accumulate

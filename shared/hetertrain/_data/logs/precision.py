@@ -1,7 +1,5 @@
 """Warns of signals whose changes are too small for the float32 rows of a trip."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

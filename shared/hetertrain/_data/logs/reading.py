@@ -1,6 +1,6 @@
 """``hetertrain.read_trips``: the logs and recordings of a node or a folder, as trips."""
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` must work without the late imports.
 
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Decodes the files of one call of ``read_trips`` into rows, through the cache."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Puts raw samples on an even grid. A row holds only what was known at its time."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterator, Sequence

@@ -11,8 +11,6 @@ Two files whose values are no copies are *rivals* in these cases:
   nothing, and unlike values.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 Few tasks need the samples, so a log is decoded for them only on first use, and then cached.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

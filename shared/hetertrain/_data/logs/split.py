@@ -1,7 +1,5 @@
 """The held-out split, which depends on nothing but each trip's own key."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from datetime import datetime

@@ -1,7 +1,5 @@
 """What a set of logs holds: signals, rates, ranges and gaps. Only one file's samples are held."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Trips of evenly sampled signals, their held-out split, and their windows."""
 
-from __future__ import annotations
-
 import operator
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence

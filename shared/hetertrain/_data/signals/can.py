@@ -1,7 +1,5 @@
 """Matches CAN frames to the messages of a DBC file, and defines their signals' names and values."""
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Iterator

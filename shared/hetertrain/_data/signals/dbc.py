@@ -1,7 +1,5 @@
 """Reads a DBC file with cantools, apart from its faulty lines."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from pathlib import Path

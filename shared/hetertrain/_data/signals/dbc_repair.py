@@ -5,8 +5,6 @@ and the attributes in ``_ATTRIBUTES``. A line is repaired only if its meaning is
 is left out if a faulty line puts its message, its multiplexer or its type in doubt.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Splits the text of a DBC file into statements, so that a faulty line affects no other."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Decides which raw values stand for an error or for "not available" instead of a measurement."""
 
-from __future__ import annotations
-
 import re
 
 _NOT_AVAILABLE = re.compile(r"sna|(signal)?notavailable")

@@ -7,8 +7,6 @@ at most the pairs of ten seconds. The file is read at each call, so emptying it 
 application.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import threading

@@ -6,8 +6,6 @@ is only as fair as the choice of pairs, so two more checks look for truths that 
 mistakes, or only for some classes. ``calibration.py`` does the same for a regression.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy as np

@@ -7,8 +7,6 @@ and a reader skips those. Nothing else is kept in memory, so emptying the file a
 application. ``class_calibration.py`` keeps a classifier's offsets in the same file.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import os

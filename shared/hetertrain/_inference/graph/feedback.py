@@ -6,8 +6,6 @@ keep arriving at the same place of an input. A counter, or a slow or rounded sta
 values, and is found because a whole input beside others keeps following an output.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections import OrderedDict, deque

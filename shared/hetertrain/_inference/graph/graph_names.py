@@ -1,7 +1,5 @@
 """Reads the names of an ONNX file's inputs, outputs and operators, without loading the model."""
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Iterable, Iterator
 from pathlib import Path

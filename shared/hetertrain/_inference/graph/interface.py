@@ -1,7 +1,5 @@
 """Fits an application's arrays to the inputs and outputs that a graph declares."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Loads the ONNX graph of the active release, and runs it."""
 
-from __future__ import annotations
-
 import math
 import os
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Imports ONNX Runtime, and checks the application's choice of providers and threads."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from numbers import Integral

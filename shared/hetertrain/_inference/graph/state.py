@@ -1,7 +1,5 @@
 """Describes a recurrent model's state: the inputs that take earlier outputs, and their rows."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path

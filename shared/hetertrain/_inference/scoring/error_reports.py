@@ -1,7 +1,5 @@
 """Turns the scores of single predictions into a bounded number of reports to the agent."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Counts the truths that gave no score, by cause."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from enum import StrEnum

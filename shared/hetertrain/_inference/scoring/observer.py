@@ -1,7 +1,5 @@
 """Matches truths with pending predictions. Each truth is either reported or counted as lost."""
 
-from __future__ import annotations
-
 import threading
 from copy import deepcopy
 from functools import partial

@@ -4,8 +4,6 @@ A truth that comes quickly costs no write. The rest is saved in one transaction 
 within an allowance of bytes that protects the flash. ``add`` never waits for the disk.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import zlib

@@ -5,8 +5,6 @@ therefore creates the database and its journal, which are truncated but never de
 operation reopens the database under a file lock, so the files can be emptied at any time.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

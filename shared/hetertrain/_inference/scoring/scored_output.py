@@ -4,8 +4,6 @@ The name is chosen once and kept in the model's folder, so that neither a releas
 changes what is scored.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Collection, Iterable

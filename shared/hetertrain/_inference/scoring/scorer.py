@@ -4,8 +4,6 @@ An error in scoring is the release's failure, unless the release has fitted othe
 error comes from gaps in the truth. It is never raised, because a release may have caused it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress

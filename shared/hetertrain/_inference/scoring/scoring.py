@@ -1,7 +1,5 @@
 """Computes the metrics of one prediction, and those of a report on several."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Inspects a truth, which may be anything that the application's ``metrics`` function takes."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

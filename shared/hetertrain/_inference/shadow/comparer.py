@@ -4,8 +4,6 @@ About one prediction a second is compared, and each gives one report. They are e
 together every few seconds, which costs far less CPU time than one by one.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import deque

@@ -6,8 +6,6 @@ say whether its floats are class scores. In doubt they count as numbers, because
 several measurements would stay the same however wrong they were.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from functools import lru_cache

@@ -5,8 +5,6 @@ sequences. Only hashes are kept. Rows of equal bytes are told apart by the array
 by their place in the batch.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections import OrderedDict
 from contextlib import suppress

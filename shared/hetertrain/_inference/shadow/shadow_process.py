@@ -12,8 +12,6 @@ head has only an array's dtype and shape, so that nothing but the kernel copies 
 input that lies in the shared memory, it also has the offset, and no values follow.
 """
 
-from __future__ import annotations
-
 import math
 import mmap
 import operator

@@ -5,8 +5,6 @@ this module gives them to the shadow, which has a process of its own. So a shado
 fewer inputs, one that crashes is restarted, and neither delays a prediction.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

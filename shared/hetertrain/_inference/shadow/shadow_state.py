@@ -5,8 +5,6 @@ runs twice, from zeros and from the active model's state. Once both runs agree, 
 matters, and its outputs count.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple

@@ -6,8 +6,6 @@ a system without shared memory. Nothing comes back this way, so the process cann
 after it was checked.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

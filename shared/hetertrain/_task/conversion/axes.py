@@ -1,7 +1,5 @@
 """Finds the old place of each entry on the axes that follow a model's signals and classes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal

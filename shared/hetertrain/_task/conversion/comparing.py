@@ -4,8 +4,6 @@ The old model's code is not at hand, and a file has none. The new code runs in i
 old tensors in their old shapes, and with inputs that have only the old signals in their old order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from math import inf

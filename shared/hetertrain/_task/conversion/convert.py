@@ -1,7 +1,5 @@
 """Loads an older model's weights into a task's model, and converts those that do not fit."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

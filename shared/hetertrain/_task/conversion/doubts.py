@@ -5,8 +5,6 @@ it out. If it lies inside the model and affects an output, a comparison of both 
 Otherwise both models would agree even if it were wrong, so only the task's author can settle it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 import torch

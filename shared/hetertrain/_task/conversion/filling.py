@@ -6,8 +6,6 @@ standard deviation must not be 0. As in Net2Net (Chen, Goodfellow and Shlens, 20
 thus begins with the old one's function.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 
 import torch

@@ -1,7 +1,5 @@
 """The steps of one conversion: place the old entries, fill the new ones, and compare the models."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 

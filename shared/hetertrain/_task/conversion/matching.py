@@ -4,8 +4,6 @@ A layer that is inserted into a ``Sequential`` or a ``ModuleList`` changes the n
 of the later ones, so numbered layers are matched by their order and shapes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations

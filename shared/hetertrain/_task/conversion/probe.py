@@ -6,8 +6,6 @@ them. This holds for any kind of layer. The positions of an axis are marked by t
 numbers, so that n positions take 2·log2(n) passes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """What a conversion has done, for people and for programs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from pydantic import BaseModel

@@ -1,7 +1,5 @@
 """Watches and changes the calls of PyTorch's functions while a model is probed."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal

@@ -5,8 +5,6 @@ layers' units, as after a concatenation or in an LSTM's gates, so a comparison o
 decides between the proposals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice, product
 

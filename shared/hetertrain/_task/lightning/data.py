@@ -1,7 +1,5 @@
 """One node's loaders, with the numbers of their batches and examples."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass

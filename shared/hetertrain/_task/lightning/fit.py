@@ -5,8 +5,6 @@ attached to the trainer only during a call. Its own attributes record which star
 so that a bad batch rolls the record back together with the hooks' effects.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress

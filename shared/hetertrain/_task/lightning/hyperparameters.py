@@ -8,8 +8,6 @@ are a part of the task's declared state, except those that the optimiser's own s
 attributes. It then gets the values that it got the first time, so a relative change is made once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy, deepcopy

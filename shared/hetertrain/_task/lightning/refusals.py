@@ -1,7 +1,5 @@
 """Names the hooks, features and options of Lightning that cannot take effect in a fleet."""
 
-from __future__ import annotations
-
 import dis
 import inspect
 from collections.abc import Collection, Iterator, Mapping

@@ -1,6 +1,6 @@
 """The task that a user of Lightning subclasses."""
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` must work without the late imports.
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property

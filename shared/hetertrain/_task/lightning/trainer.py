@@ -4,8 +4,6 @@
 module decides which one is used.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

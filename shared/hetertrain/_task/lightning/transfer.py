@@ -4,8 +4,6 @@ A release has only ``forward``, so an application's inputs pass through none of 
 that moves, converts or rearranges a batch changes no value, and is left alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy

@@ -1,7 +1,5 @@
 """Runs Lightning's validation loops, and turns what they log into a task's metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from copy import copy
 from typing import Any, SupportsFloat

@@ -4,8 +4,6 @@ Each cell has a token bucket, which fills at the cell's share of ``algorithm.tur
 That share is its part of the nodes that can train now, so the shares add up to one.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 

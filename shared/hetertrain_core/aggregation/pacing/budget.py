@@ -6,8 +6,6 @@ turn's cost is known only afterwards, so it may overdraw the day's share; the re
 last one within the month's budget.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import lru_cache
 from math import ceil

@@ -5,8 +5,6 @@ but its verdict is withheld, and the vehicle waits for that. Nodes ask until the
 neither a lost message nor a restart of the aggregator leaves one waiting.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """What a cell's schedule tells the machine that merges or collects the cell's updates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Whether a fleet is together, which neither a short outage nor a chance meeting changes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 

@@ -5,8 +5,6 @@ What is asked for with each heartbeat is counted as it changes: a large fleet's 
 flushes must not each walk over the fleet.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from hetertrain_core.protocol.events import NodeGone

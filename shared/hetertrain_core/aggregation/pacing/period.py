@@ -4,8 +4,6 @@ The aggregator reads step times from heartbeats, and announces the period as ``p
 each version, so agents and gateways of every release obey it. No replay depends on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import accumulate

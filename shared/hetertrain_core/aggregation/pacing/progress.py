@@ -9,8 +9,6 @@ Neither a latecomer nor a faulty minority can therefore keep a job going, or end
 sends far more updates than any other counts only with its share of them.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Who belongs to a fleet, online or not, and how they voted last."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from math import inf

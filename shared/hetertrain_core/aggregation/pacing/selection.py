@@ -8,8 +8,6 @@ vehicles that it says are ready, and hands its places on in the same way.
 No guarantee rests on this state: vehicle and key holder enforce the plan themselves.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace

@@ -16,8 +16,6 @@ goes to the one that has waited longest.
 No replay depends on this state: what it changes of the weights goes through the journal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import astuple, dataclass, field, replace
 from math import ceil, inf

@@ -3,8 +3,6 @@
 Two nodes can show that the fleet differs, but only a majority sets or judges its statistics.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

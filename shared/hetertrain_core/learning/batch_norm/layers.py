@@ -6,8 +6,6 @@ rollbacks, and into a job that starts from it. Counters merge by maximum and the
 so no update can set it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 

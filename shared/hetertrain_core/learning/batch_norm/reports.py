@@ -4,8 +4,6 @@ An update's change to the running statistics is no substitute. Gateways sum it u
 it, ``momentum`` sets its size, and it cannot show whether the node would obey a decision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """How class shares are written: one byte for each class of a *head*, a classifier's last layer."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

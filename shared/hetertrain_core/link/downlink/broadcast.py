@@ -7,8 +7,6 @@ with the next difference. All nodes of a tier hold bit-identical models, checked
 heartbeat shows that it fell behind is given what it lacks, alone.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

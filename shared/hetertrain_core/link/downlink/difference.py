@@ -1,7 +1,5 @@
 """What is still to be sent to a tier: the newest model minus the one that the tier holds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise

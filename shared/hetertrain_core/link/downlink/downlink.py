@@ -3,8 +3,6 @@ verdicts, and versions (``broadcast``). The cloud speaks so to its gateways and 
 gateway to its cell.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace

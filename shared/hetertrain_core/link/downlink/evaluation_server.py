@@ -1,7 +1,5 @@
 """An aggregator's end of ``evaluation``: tells each node what it owes, and serves the blobs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from math import inf

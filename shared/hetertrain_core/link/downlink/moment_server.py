@@ -1,7 +1,5 @@
 """Gives the fleet's second moment and class shares to the nodes that train and hold older ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf

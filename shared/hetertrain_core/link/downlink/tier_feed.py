@@ -10,8 +10,6 @@ Of a large model, only the head is given, and the node rebuilds the values from 
 (``exchanges.planes``). The model stays *pinned* meanwhile.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 

@@ -5,8 +5,6 @@ The aggregator sends only the model's signed head. The node rebuilds the values 
 it holds, or else from its task's initial weights (``exchanges.planes``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ aggregator asks again for what it has not stored. An evaluated model stays for a
 next round asks for the best one again. A gateway that works offline saves its state itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import accumulate, islice

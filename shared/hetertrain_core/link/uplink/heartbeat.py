@@ -3,8 +3,6 @@ while it rests and has nothing new to say, or while its aggregator has not answe
 while none of its vehicles trains.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields, replace
 from math import inf
 

@@ -4,8 +4,6 @@ Pure: the lines come from a function, the time is given. Whether the request is 
 is looked at before.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Sequence

@@ -6,8 +6,6 @@ rebuilds a large model from the one that is held (``catch_up``). ``Uplink`` chec
 layout, signature and age before it comes here.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 from hetertrain_core.base.errors import FrameError

@@ -4,8 +4,6 @@ Chunks that do not come are asked for, a window at a time, and given up where no
 the node's heartbeat says which model it holds, and its aggregator starts again.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from hetertrain_core.base.errors import FrameError

@@ -1,7 +1,5 @@
 """Why a vehicle downloads: the one place that gives each received frame its cause."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import StrEnum
 

@@ -15,8 +15,6 @@ outbox.
 - ``evaluation_client`` fetches candidates, and delivers results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from math import inf

@@ -1,7 +1,5 @@
 """The one content that a node offers to its aggregator, and the link speed that it measures."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

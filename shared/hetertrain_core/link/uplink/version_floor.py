@@ -5,8 +5,6 @@ that is older by as much may be taken. After a restart, a gateway's version bind
 that gateway's cell. A forged one would otherwise make it refuse all genuine versions for ever.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 

@@ -3,8 +3,6 @@
 The heartbeats' frames pass unchanged, so a gateway also relays the fields that it does not know.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import field
 from functools import cache

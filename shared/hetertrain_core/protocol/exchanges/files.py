@@ -4,8 +4,6 @@ A node asks its cell for the next piece of a file, and finds it in its inbox. Wh
 nothing in mind: any number of nodes may ask, and a download goes on after a break of any length.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """What is installed on a vehicle. Heartbeats have its digest, and the cloud asks for the rest."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import zlib

@@ -1,7 +1,5 @@
 """A model as it travels: whole, or as the difference to one that the node holds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -4,8 +4,6 @@ A node asks for the stages that its segments need next, a window at a time. The 
 state of the transfer, and never learns which model the node started from.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice

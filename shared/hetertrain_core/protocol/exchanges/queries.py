@@ -5,8 +5,6 @@ vehicle's log topic. So a vehicle never retransmits, and needs no timer. A gatew
 its own relays both ways. The records in these messages are those of ``hetertrain_core.privacy``.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import Field

@@ -4,8 +4,6 @@ Neither needs a signature of its own. The vehicle's key has signed the request, 
 signed both certificates of the answer.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import Field

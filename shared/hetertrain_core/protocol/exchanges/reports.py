@@ -1,7 +1,5 @@
 """What parts of a fleet tell people who watch, and the control plane."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import Field

@@ -2,8 +2,6 @@
 gateway's presence, and which shard a vehicle prefers.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Annotated
 

@@ -5,8 +5,6 @@ and say which values they take. A name begins with a letter or ``_``, as ``val/l
 ``mAP@0.5``; any other name, or one with a space or a sign in it, stands in double quotes.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 import re

@@ -7,8 +7,6 @@ beside them stand ``network``, the type of the link, and ``time``, the vehicle's
 signal whose value is not known satisfies no condition.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

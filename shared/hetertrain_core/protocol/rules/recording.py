@@ -1,7 +1,5 @@
 """What jobs ask vehicles to record, and the codes by which a vehicle says how that goes."""
 
-from __future__ import annotations
-
 from dataclasses import field
 from enum import StrEnum
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The input that a task declares, as a release's manifest carries it."""
 
-from __future__ import annotations
-
 import math
 from typing import Annotated, Any, Self
 

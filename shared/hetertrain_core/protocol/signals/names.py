@@ -4,8 +4,6 @@ A signal has a name of its own and an origin, such as bus, message and sender. A
 origin may precede the name, in their order: ``can0.EEC1.SA0.Speed``, ``SA0.Speed`` or ``Speed``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from itertools import combinations

@@ -4,8 +4,6 @@ Row ``n`` lies at ``n / rate`` on the clock of the samples. It has each signal's
 that time, unless that sample is invalid or older than its hold time.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Converts between the units in which loggers state the same quantity."""
 
-from __future__ import annotations
-
 import math
 import re
 import unicodedata

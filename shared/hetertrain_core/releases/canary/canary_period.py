@@ -15,8 +15,6 @@ little about its noise. The margin of an early verdict therefore comes from the 
 the vehicle has measured under the previous release.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from math import hypot, inf, sqrt

@@ -4,8 +4,6 @@ The mean of such scores misleads when events are rare: without an event, F1 is 0
 and for 200, and undefined for none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import nan, sqrt
 from typing import Any, NamedTuple

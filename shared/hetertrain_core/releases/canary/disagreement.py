@@ -8,8 +8,6 @@ Only a comparison passes a release. A vehicle with no other model to compare kee
 One that has another model, but cannot compare the two, gives no verdict and says why.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf, nan
 from typing import NamedTuple

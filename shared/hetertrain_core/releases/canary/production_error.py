@@ -11,8 +11,6 @@ the median of the windows, so no single vehicle decides it::
 Decay raises an alert, and never removes a model.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ the previous release during a canary period. Both see the same inputs, so weathe
 out. Neighbouring errors are correlated, so the noise comes from batch means (Schmeiser 1982).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

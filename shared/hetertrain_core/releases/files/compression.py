@@ -4,8 +4,6 @@ Offsets, digests and signatures all refer to the plain file. So a download resum
 what the node has, and can continue from a sender that does not compress.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace

@@ -17,8 +17,6 @@ order. Each is three little-endian 64-bit integers: the start in the file, the s
 and the length. XOR only within the spans.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from io import BytesIO

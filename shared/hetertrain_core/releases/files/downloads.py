@@ -2,8 +2,6 @@
 folder. What has come of a file stays over a restart.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

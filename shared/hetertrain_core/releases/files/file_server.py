@@ -2,8 +2,6 @@
 and a gateway the vehicles of its cell.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from pathlib import Path

@@ -4,8 +4,6 @@ A *way* is an entry of ``Release.packed``: a file, its base or None, and what is
 difference with spans (``files.difference``) names its base by ``span_name``.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Sequence
 

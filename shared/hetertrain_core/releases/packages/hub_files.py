@@ -5,8 +5,6 @@ caches it asks for. The package gets them in the layout of those caches, and the
 libraries there. Only the documented layouts are relied on, and no library is imported.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Compares the libraries that a task declares or bundles with a machine, importing none."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from importlib import metadata

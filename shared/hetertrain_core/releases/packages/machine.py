@@ -2,8 +2,6 @@
 more than the names of folders, and does not import ``packaging``.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import re

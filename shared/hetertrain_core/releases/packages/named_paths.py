@@ -4,8 +4,6 @@ A task may open a file only when it has data, or only if the file exists. No dry
 the lack of it, so the source has to tell.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 from collections.abc import Iterator

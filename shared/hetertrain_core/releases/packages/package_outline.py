@@ -4,8 +4,6 @@ The frame's head has the size, and the archive's first entry the rest. The signa
 checked at the end, so an outline serves only to refuse or postpone a download.
 """
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 from typing import Annotated

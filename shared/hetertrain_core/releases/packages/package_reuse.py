@@ -5,8 +5,6 @@ precede it. So a node can write such a file itself, and ask for what follows: th
 know what it has. The package's SHA-256 then proves the whole.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Callable, Iterable

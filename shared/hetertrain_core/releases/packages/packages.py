@@ -5,8 +5,6 @@ key signs archives. A vehicle knows the fleet key by its fingerprint. So whoever
 cloud can neither change what is signed nor make a publisher.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import re

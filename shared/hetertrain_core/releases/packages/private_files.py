@@ -4,8 +4,6 @@ A key or a token is known by its content, so renaming it changes nothing. Only a
 person has chosen is known by its file's name. Compressed archives are not opened.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import zipfile

@@ -5,8 +5,6 @@ sent merely because it lies there. A module lists its other files in ``PACKAGE_F
 read from its source, because no code may run before it is in the sandbox.
 """
 
-from __future__ import annotations
-
 import ast
 import base64
 import csv

@@ -1,7 +1,5 @@
 """Finds the neighbouring modules and the libraries that a task imports, without running any."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping

@@ -10,8 +10,6 @@ can be repeated. So after a kill or a full disk, the next start completes it.
 It may import what ``storage`` may.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from hetertrain_core.storage.upgrade.formats import (

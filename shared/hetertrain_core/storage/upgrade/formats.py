@@ -29,8 +29,6 @@ versions. From 5 on, a folder may hold payloads of codec 3. A vehicle's folder s
 its software can be rolled back. The next folder format is 10, and the next codec 4.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from contextlib import suppress

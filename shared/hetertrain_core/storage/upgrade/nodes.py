@@ -4,8 +4,6 @@ The old outbox goes last: while it exists, the conversion is not finished. The n
 outbox it was filled from, so that nothing is added twice.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import sqlite3

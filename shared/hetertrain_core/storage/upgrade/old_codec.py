@@ -7,8 +7,6 @@
             and for a sparse one the Rice-coded gaps between its places
 """
 
-from __future__ import annotations
-
 import struct
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Reads the frames that version 0.1.0 stored, and says the same in today's terms."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from itertools import accumulate, pairwise

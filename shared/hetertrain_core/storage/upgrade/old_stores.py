@@ -1,7 +1,5 @@
 """Reads the SQLite files of version 0.1.0, fills today's store, and retires the originals."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, suppress

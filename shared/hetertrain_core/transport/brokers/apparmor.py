@@ -1,7 +1,5 @@
 """Tells how to let a Mosquitto read our files where AppArmor confines it, as Ubuntu 26.04 does."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -6,8 +6,6 @@ machines, and networks where everybody is trusted. Its defaults listen on all in
 20 KiB per packet, hence the configuration file.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import subprocess

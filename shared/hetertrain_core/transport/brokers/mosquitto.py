@@ -1,7 +1,5 @@
 """A Mosquitto as a child process: started, restarted with backoff, reloaded and stopped."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

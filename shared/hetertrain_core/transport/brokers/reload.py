@@ -6,8 +6,6 @@ log, and works from another container with the same volume. The broker serves no
 reload, so whatever it answers afterwards follows the new files.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing

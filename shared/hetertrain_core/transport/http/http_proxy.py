@@ -3,8 +3,6 @@
 A proxy's URL may hold a password, so no message quotes it, or any text that the proxy sends.
 """
 
-from __future__ import annotations
-
 import base64
 import http.client
 import ipaddress

@@ -4,8 +4,6 @@ It answers one request on each connection, and reads no body. ``http.server`` wo
 name in DNS, and has no deadline for a whole head.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -3,8 +3,6 @@
 ``multiprocessing`` has functions for this too, but they wait for a receipt without a deadline.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from typing import TYPE_CHECKING

@@ -16,8 +16,6 @@ They take turns: between an order and its report the memory is the trainer's. Wh
 that can be shared, as off Linux, vectors travel in the frames.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

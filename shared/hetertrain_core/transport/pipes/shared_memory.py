@@ -5,8 +5,6 @@ One side uses it as a file, a part at a time, so that it takes none of that proc
 the other maps it. They take turns.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Runs the programs that talk to the TPM, and explains their failures."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

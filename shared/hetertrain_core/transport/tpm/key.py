@@ -1,7 +1,5 @@
 """Creates a P-256 key in the TPM, and signs with it."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import tempfile

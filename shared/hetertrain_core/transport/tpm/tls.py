@@ -1,7 +1,5 @@
 """TLS with a key in the TPM: a socket whose other end is a ``relay``, which does the TLS."""
 
-from __future__ import annotations
-
 import json
 import math
 import select

@@ -1,7 +1,5 @@
 """Finds the values that a vehicle's model and task hold outside the tensors of a release."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress

@@ -7,8 +7,6 @@ Names prove nothing, so one step is repeated with other values in the buffers. T
 advanced as in an old job, where a counter that only drives a warm-up has no effect any more.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial

@@ -8,8 +8,6 @@ A trainer that was built before has tensors of unknown origin, so its step can o
 suspicion. The task is then imported and started once more, and followed from the beginning.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress

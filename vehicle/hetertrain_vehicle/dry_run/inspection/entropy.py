@@ -4,8 +4,6 @@ That is no fault, because augmentation may do so. It only tells the dry run that
 worth the time of further starts.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

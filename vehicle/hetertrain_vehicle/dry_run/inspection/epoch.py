@@ -1,7 +1,5 @@
 """Trains on to the end of an epoch, where code often fits a threshold or another late value."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sized
 from contextlib import suppress

@@ -8,8 +8,6 @@ It is then called with the first weights again. A changed value is no proof eith
 evaluation may be random. It counts only if it changes systematically in further evaluations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
 from copy import copy

@@ -4,8 +4,6 @@ The metrics of a model that has hardly been trained are near chance with any fil
 deviation of the file's outputs counts too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ nothing. A layer counts as forgotten if it differs from most of what is left out
 frozen the rest itself, or has loaded the rest while this layer is newly initialised.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -6,8 +6,6 @@ evaluation is costly, so it is only made if the two hold other values, if a tran
 or if ``forward`` leaves half of the model unused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace

@@ -5,8 +5,6 @@ the model. Training and evaluation may call different parts of the model. Rows a
 at each module on the way to the first layer, and compared at the outermost one that both call.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sized
 from contextlib import contextmanager, suppress

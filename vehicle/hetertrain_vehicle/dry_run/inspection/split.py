@@ -5,8 +5,6 @@ suspicion: if the rehearsal has evaluated some of the rows that it has trained o
 own code has drawn numbers that no seed controls. A task without either costs only the recording.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress

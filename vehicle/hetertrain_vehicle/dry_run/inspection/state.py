@@ -1,7 +1,5 @@
 """Lists the training state that lasts beside the model, and finds the state that does not."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from hetertrain._task import Task

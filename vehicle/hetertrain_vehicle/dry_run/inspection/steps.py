@@ -4,8 +4,6 @@ Steps are made until nothing looks wrong, so that a warm-up, a new adapter or a 
 can clear itself. What still looks wrong at the limit of steps or time is reported.
 """
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator

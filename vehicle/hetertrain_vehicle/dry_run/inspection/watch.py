@@ -7,8 +7,6 @@ gradient, the task carries them over; otherwise the idle steps were lost.
 A scheduler's warm-up may last for thousands of steps, so its base rate is applied at once.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial

@@ -8,8 +8,6 @@ Each check waits for a GPU. The default step does nothing between its backward p
 optimiser's step, so on a GPU all its values are read together after that pass.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress

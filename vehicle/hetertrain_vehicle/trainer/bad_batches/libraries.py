@@ -4,8 +4,6 @@ A task may keep these anywhere, also in a global variable or inside another libr
 are therefore not searched for: the method with which each begins its work is wrapped during a step.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any, Self

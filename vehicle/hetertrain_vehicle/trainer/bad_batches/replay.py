@@ -1,7 +1,5 @@
 """Keeps the batches of a step, so that the step can be repeated without its bad one."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from copy import copy

@@ -12,8 +12,6 @@ with such values in the same tensors have failed, and none has worked. The 1st, 
 on are tried.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

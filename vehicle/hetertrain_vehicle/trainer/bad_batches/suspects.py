@@ -7,8 +7,6 @@ while others of the batch take their places. Only half of those with the most st
 which is a bisection. No other suspect is present, so a second bad example cannot mislead it.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy

@@ -3,8 +3,6 @@
 The other attributes stay as they are, because they may follow the data, which has moved on.
 """
 
-from __future__ import annotations
-
 from copy import copy
 from math import isfinite
 from typing import Any

@@ -1,7 +1,5 @@
 """Trains a model with BatchNorm's statistics held fixed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy

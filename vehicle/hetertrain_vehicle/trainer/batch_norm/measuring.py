@@ -5,8 +5,6 @@ subclasses that reshape their input. The running statistics would not show the b
 do not move, and rounding hides a batch in those that a faulty node has made huge.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 Counts and offsets are plain lists. For a few classes, each call of NumPy costs more than a loop.
 """
 
-from __future__ import annotations
-
 from array import array
 from dataclasses import dataclass
 from functools import partial

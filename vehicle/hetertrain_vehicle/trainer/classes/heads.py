@@ -3,8 +3,6 @@
 Every node finds the same name for it, in whatever order its task computes its losses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from itertools import islice
 from math import prod

@@ -8,8 +8,6 @@ Compiled code hides how it has made its logits, so a step with it is repeated on
 compilation, to find the heads. A loss within compiled code cannot be reached, which is reported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

@@ -7,8 +7,6 @@ A car's trips may all be shorter than an epoch, so no start may begin with the s
 - all else is read up to its position, unless its first batch shows that it has a new order.
 """
 
-from __future__ import annotations
-
 import time
 import traceback
 import zlib

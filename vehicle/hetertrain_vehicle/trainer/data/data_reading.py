@@ -3,8 +3,6 @@
 Both depend on the data. They lie in the scratch folder, and only two counts are sent.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

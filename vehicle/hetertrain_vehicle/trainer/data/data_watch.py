@@ -1,7 +1,5 @@
 """Notices that a vehicle's data or recordings have changed, by names, sizes and times."""
 
-from __future__ import annotations
-
 import os
 import time
 import zlib

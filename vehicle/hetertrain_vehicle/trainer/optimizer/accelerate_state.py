@@ -5,8 +5,6 @@ It ends an accumulation early at the end of an epoch, so the later ones can span
 that end in a global state, which all trainers of a simulation would share.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext

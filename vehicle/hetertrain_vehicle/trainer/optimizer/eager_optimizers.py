@@ -6,8 +6,6 @@ ignition. The decorators are private, so they are recognised by name: with a PyT
 others, the optimisers stay unchanged and the trainer only starts more slowly.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import wraps

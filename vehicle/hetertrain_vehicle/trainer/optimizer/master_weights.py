@@ -6,8 +6,6 @@ copies, so they are found by value: tensors that an optimiser keeps under one na
 taken together, they are much nearer to the weights than to zero. Moments are not.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 

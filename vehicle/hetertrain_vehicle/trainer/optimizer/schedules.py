@@ -14,8 +14,6 @@ rate that the task has lowered in the optimiser itself is carried over, and so i
 hooks of a Lightning module have set.
 """
 
-from __future__ import annotations
-
 import json
 import warnings
 import zlib

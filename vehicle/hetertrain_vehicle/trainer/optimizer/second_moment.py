@@ -6,8 +6,6 @@ clipped them. Tensors that are ``local``, have no gradient or have two optimiser
 state.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext

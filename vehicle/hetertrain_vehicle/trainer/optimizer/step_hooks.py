@@ -1,7 +1,5 @@
 """Lets a hook before an optimiser's step see the gradients, also if a closure computes them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

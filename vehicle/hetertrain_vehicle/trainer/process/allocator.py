@@ -4,8 +4,6 @@ glibc returns freed gradients and activations to the kernel, which must then zer
 again. For ResNet-18, that is 5,600 page faults in each step, or 5 % of its CPU time.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

@@ -1,7 +1,5 @@
 """Holds a process to a share of one core, by rests between its steps: no right or cgroup needed."""
 
-from __future__ import annotations
-
 
 class CpuLimit:
     """Work of ``cpu`` seconds of processor time earns a rest until ``cpu / share`` seconds have

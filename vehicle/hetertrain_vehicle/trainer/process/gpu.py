@@ -1,7 +1,5 @@
 """A trainer's GPU: bounds the process's memory there, times its work, and notices its loss."""
 
-from __future__ import annotations
-
 import os
 import re
 import resource

@@ -5,8 +5,6 @@ an assertion in the kernel, which ends CUDA for the process. With these checks, 
 error too. Each one waits for the device, so a trainer makes them only after another has lost CUDA.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -11,8 +11,6 @@ trial, and one that only lacked data passes the retry. Nothing is stored, so an 
 begins on the GPU, at full speed.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from hetertrain_core.base.retry import SETTLED_SECONDS, retry_seconds

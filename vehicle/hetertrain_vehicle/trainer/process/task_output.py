@@ -4,8 +4,6 @@ The trainer's standard output and error become one pipe, so the output of native
 ``DataLoader`` workers arrives too. A thread of the agent reads it until its last writer has ended.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

@@ -5,8 +5,6 @@ from), answered by a ``Trained`` with the local vector; an ``InterruptCommand`` 
 at the next step boundary. When the agent goes away, so does the trainer.
 """
 
-from __future__ import annotations
-
 import resource
 import time
 import traceback

@@ -1,7 +1,5 @@
 """Starts trainer processes, within limits, and knows how one ended; imports no torch itself."""
 
-from __future__ import annotations
-
 import ctypes
 import io
 import json

@@ -2,8 +2,6 @@
 orders, takes what they report, replaces one that fails or hangs, and ends one that is idle.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import threading

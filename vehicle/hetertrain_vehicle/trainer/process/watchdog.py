@@ -12,8 +12,6 @@ A trainer that is paused takes no time: its deadline moves on when it is resumed
 each call.
 """
 
-from __future__ import annotations
-
 import math
 
 from hetertrain_core.base.retry import RetryDelay

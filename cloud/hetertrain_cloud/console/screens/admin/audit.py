@@ -1,7 +1,5 @@
 """Activity: every change, who made it, and what it changed; and whether the record is complete."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """The viewer's own account: rights, password and API tokens."""
 
-from __future__ import annotations
-
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.screens.admin.tokens import SECONDS, new_token, token_list

@@ -1,7 +1,5 @@
 """Settings: what the control plane runs on, and the settings that are in force."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

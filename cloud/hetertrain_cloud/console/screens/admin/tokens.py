@@ -1,7 +1,5 @@
 """API tokens: a list of them, one's own or all, and the dialog that makes one."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Users: who may use the control plane, and in which role."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

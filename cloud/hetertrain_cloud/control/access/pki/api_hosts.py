@@ -1,7 +1,5 @@
 """Warns of a broker's certificate that names one of the API's hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -8,8 +8,6 @@ The cloud's own parts have certificates of it, too: the API, the broker, and the
 aggregators, which log in at the broker with theirs.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import secrets
 from collections.abc import Iterable

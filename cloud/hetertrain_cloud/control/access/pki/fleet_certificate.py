@@ -4,8 +4,6 @@ Nodes, cells and brokers trust only the fleet CA. With a public CA's certificate
 could enrol or renew. So each of the API's hosts that it does not name keeps the fleet CA's.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import ssl
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Only vehicles know which fleet key is theirs. The cloud merely keeps a list from
 one that they would refuse.
 """
 
-from __future__ import annotations
-
 from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 

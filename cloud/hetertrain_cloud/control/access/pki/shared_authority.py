@@ -3,8 +3,6 @@
 The database holds the digest of the authority's public key, which ``authority extend`` keeps.
 """
 
-from __future__ import annotations
-
 import hashlib
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """The accounts of single sign-on users: their creation, role and end, and codes for terminals."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import re

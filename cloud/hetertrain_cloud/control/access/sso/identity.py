@@ -1,7 +1,5 @@
 """What the identity provider says about a person, once its tokens have been validated."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any

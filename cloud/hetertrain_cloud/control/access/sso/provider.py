@@ -1,7 +1,5 @@
 """OpenID Connect through Authlib: discovery, the code flow with PKCE, and refresh tokens."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

@@ -7,8 +7,6 @@ Every replica runs rechecks. A replica first claims a user in the database, beca
 sees a refresh token twice revokes it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """What the control plane needs to act as a client of the identity provider."""
 
-from __future__ import annotations
-
 import base64
 import importlib.util
 import ssl

@@ -1,7 +1,5 @@
 """One sign-in by the authorization code flow: from the redirect to a session or a one-time code."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Iterator

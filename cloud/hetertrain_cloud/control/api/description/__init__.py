@@ -7,8 +7,6 @@ An operation's id is its handler's name, and its summary is the first clause of 
 It may import what ``api`` may.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

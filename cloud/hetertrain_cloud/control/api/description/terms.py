@@ -1,7 +1,5 @@
 """Adds the manual's word to the description of each field whose name or value has another one."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

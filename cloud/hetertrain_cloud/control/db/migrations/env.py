@@ -1,7 +1,5 @@
 """What Alembic runs to migrate: on the connection that ``Database.migrate`` gives."""
 
-from __future__ import annotations
-
 from alembic import context
 
 from hetertrain_cloud.control.db.tables import Table

@@ -1,7 +1,5 @@
 """Where a release is less protected than its creator may think."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from sqlalchemy import func, select

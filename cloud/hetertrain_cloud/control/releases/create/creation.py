@@ -1,7 +1,5 @@
 """Creates a release: chooses its version, checks it, and records what it is made of."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 
 from sqlalchemy import select

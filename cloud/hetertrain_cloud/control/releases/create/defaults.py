@@ -5,8 +5,6 @@ audience. Everything else follows afresh from what applications report, because 
 change. ``choose`` is pure, and ``situation_of`` reads what it needs.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What may be claimed of a model that is released: only figures of exactly that model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

@@ -6,8 +6,6 @@ SHA-256 of the facts' SHA-256s in a row, in hexadecimal. An erased fact leaves o
 The others can then still be verified, and the lost salt keeps anyone from guessing the erased one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import secrets

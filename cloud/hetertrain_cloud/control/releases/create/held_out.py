@@ -8,8 +8,6 @@ Held-out data changes, so the evidence depends on when the two models were measu
 - On any other data, drift can explain a greater error, unless it is gross and the earlier one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal

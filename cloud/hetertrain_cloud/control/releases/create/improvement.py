@@ -5,8 +5,6 @@ stored, so asking costs the vehicles nothing. Another job's release takes part i
 only as the version 0 of a job that began from it. Otherwise its own job's results have to do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial

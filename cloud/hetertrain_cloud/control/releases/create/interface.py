@@ -1,7 +1,5 @@
 """A new release's interface, and how it differs from that of an earlier release."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What links the releases of different jobs: the model's name, and the weights of a warm start."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ The export leaves such a release without metrics. A measurement then comes from 
 data, or from whoever signs. A refused release fails, so that it does not block the next one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """Packs a release's files for their way to vehicles, and says what a vehicle downloads of them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path

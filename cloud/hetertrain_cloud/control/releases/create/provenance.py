@@ -1,7 +1,5 @@
 """Collects what made a release, for its card."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """What is known against a new release or a promotion. Each of these refusals can be accepted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from hetertrain_cloud.control.coverage.result import caution

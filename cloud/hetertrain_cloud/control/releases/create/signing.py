@@ -1,7 +1,5 @@
 """Verifies a publisher's signature, with which a release begins or a shadow is promoted."""
 
-from __future__ import annotations
-
 from pydantic import Base64Bytes, Field
 
 from hetertrain_cloud.control.db.audit import Change

@@ -5,8 +5,6 @@ A place is an *anchor* if the hash of the eight bytes there has a certain value,
 the same anchors in shared content. From an anchor that both have, a span grows in both directions.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -5,8 +5,6 @@ before it gets a release that is on trial, it returns from an unproven one to th
 It needs no new kind of order for that: an older offer replaces a release that is listed as unfit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 

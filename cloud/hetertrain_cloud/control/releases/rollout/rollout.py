@@ -27,8 +27,6 @@ too little evidence (``canary.missing_evidence``).
 A shadow reaches the first stage's vehicles, and stays until a user promotes it or takes it back.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

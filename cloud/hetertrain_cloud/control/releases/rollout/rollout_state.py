@@ -1,7 +1,5 @@
 """A signed release, and the vehicles that its stages have reached. ``rollout`` changes it."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

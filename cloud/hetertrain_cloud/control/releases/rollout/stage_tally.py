@@ -4,8 +4,6 @@ Failures arrive before passes, so they count against the stage and against all v
 release, but never against the verdicts so far. A further healthy vehicle only raises both numbers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import ceil, log
 

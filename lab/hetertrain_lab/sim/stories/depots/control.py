@@ -1,7 +1,5 @@
 """Stands for the control plane towards depots: it speaks the real messages, and has no database."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace

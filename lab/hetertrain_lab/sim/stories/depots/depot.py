@@ -1,7 +1,5 @@
 """A simulated depot: its broker, its gateways, and what its supervisor does for them."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A fleet that trains and takes releases behind depots, with the depots' own invariants."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

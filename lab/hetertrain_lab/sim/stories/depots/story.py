@@ -1,7 +1,5 @@
 """A story of releases whose cars reach the cloud only through depots."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The keys of a fleet that exists only in a story. They are fixed, and guard nothing."""
 
-from __future__ import annotations
-
 import datetime
 from functools import cache
 

@@ -4,8 +4,6 @@ They hold honest conversations, in which only the present case's value is hostil
 signatures are made afterwards, so the value gets as far as a real cloud could bring it.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import random

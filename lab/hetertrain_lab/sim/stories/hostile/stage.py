@@ -2,8 +2,6 @@
 leave the process is replaced: broker, trainer, control plane, and the disk's threads.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

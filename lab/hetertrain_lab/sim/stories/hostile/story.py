@@ -3,8 +3,6 @@ owner's, keeps its spent privacy budget, runs no untrusted task outside the sand
 within bounds.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import resource

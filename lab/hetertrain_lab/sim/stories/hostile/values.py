@@ -3,8 +3,6 @@
 Messages are *plain* here, as MessagePack has them: dictionaries, lists and scalars.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterator, Mapping

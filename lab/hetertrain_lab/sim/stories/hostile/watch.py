@@ -4,8 +4,6 @@ Python's audit events show each file that is opened, renamed or deleted, and sto
 not do. A comparison at the end finds what has passed by them.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A simulated vehicle: the agent's release code, a link, and a program that uses the model."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter, deque

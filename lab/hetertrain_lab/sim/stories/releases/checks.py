@@ -1,7 +1,5 @@
 """The invariants of releases, judged by files, heartbeats and the truth about each model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from hetertrain_cloud.control.releases.rollout.rollout import RolloutStep

@@ -1,7 +1,5 @@
 """The simulated control plane, with a publisher."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from functools import partial

@@ -4,8 +4,6 @@ Like a journalling file system, it keeps changes of names in order, and may lose
 not synced. It replaces functions of ``os`` for a while; other threads pass through them unchanged.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """One seed's story: releases amid faults, then calm, in which everything must mend."""
 
-from __future__ import annotations
-
 from collections import Counter
 from copy import deepcopy
 from pathlib import Path

@@ -3,8 +3,6 @@
 python-can's reader passes over frames with a negative time, and fails at a message's name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Times begin at 0: a writer fills in the date last, and a trip's time must not change then.
 """
 
-from __future__ import annotations
-
 import io
 import re
 import struct

@@ -1,7 +1,5 @@
 """Connects the parsers of raw CAN frames to decoding, and reads what is only replayed."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Decodes raw CAN frames with DBC files: cantools reads those, and numpy all frames at once."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable
 from typing import Any, NamedTuple

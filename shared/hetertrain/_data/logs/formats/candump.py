@@ -3,8 +3,6 @@
 The times of ``-tz`` and ``-td`` look alike, so ``-tz`` is assumed if the first 200 keep rising.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@
 all others, with the same result.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -4,8 +4,6 @@ A signal is a numeric field, such as ``/imu.linear_acceleration.x``. Its time is
 capture stamp if that is plausible, and otherwise the log time.
 """
 
-from __future__ import annotations
-
 from itertools import chain
 from pathlib import Path
 

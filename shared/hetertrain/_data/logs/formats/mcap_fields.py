@@ -1,7 +1,5 @@
 """Finds the numbers in a decoded JSON, protobuf or ROS 2 message, and the names that label them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple

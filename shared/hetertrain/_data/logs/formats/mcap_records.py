@@ -1,7 +1,5 @@
 """Reads an MCAP file's records in order and without the index, which an unfinished file lacks."""
 
-from __future__ import annotations
-
 import io
 import json
 import struct

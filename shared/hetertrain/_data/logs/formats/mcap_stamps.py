@@ -5,8 +5,6 @@ delay of a series shows whether the stamps come from the recorder's clock. A ser
 stamps jump, as they do when a sensor's clock is set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Collects the samples of an MCAP topic, and keeps its publishers and named array entries apart."""
 
-from __future__ import annotations
-
 import re
 from array import array
 from collections import Counter

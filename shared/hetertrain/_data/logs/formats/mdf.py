@@ -1,7 +1,5 @@
 """ASAM MDF logs, through asammdf: their channels, and their raw CAN frames with a DBC file."""
 
-from __future__ import annotations
-
 import heapq
 import io
 import struct

@@ -1,7 +1,5 @@
 """Turns the raw samples of an MDF channel into values. A label means what it does in a DBC file."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Parquet, with a column for each signal or with rows of time, name and value."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

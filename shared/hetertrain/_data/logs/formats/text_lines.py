@@ -1,7 +1,5 @@
 """The lines of a text log that may be compressed, unfinished, or padded with NUL bytes."""
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import io

@@ -1,7 +1,5 @@
 """Reads PEAK's trace files. python-can misreads version 1.2, and stops at a damaged line."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

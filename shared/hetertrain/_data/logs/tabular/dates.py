@@ -3,8 +3,6 @@
 The result never depends on the machine's locale or time zone: a date without a zone is in UTC.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """Recognises numbers that spell a time: HHMMSS, and a spreadsheet's days."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The columns of a table, as numbers or as text."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

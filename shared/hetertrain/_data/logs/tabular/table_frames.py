@@ -4,8 +4,6 @@ In an unknown layout, ``0x``, a letter or a leading zero means hexadecimal, and 
 digits or a Parquet integer means decimal.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """A table's column names, units and first rows, and what is assumed while it is read."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence

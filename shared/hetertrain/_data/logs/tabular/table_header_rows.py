@@ -4,8 +4,6 @@ Two rows give names such as ``Motor.Temp`` if the first has repeated or empty ce
 has no known unit. Units may follow in a third row. A row below the units names the parts.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Finds the columns in which a table names each row's image."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

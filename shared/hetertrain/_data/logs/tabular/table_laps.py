@@ -1,7 +1,5 @@
 """Lets a time that restarts at each lap go on counting, so that the laps remain one drive."""
 
-from __future__ import annotations
-
 import math
 import re
 from contextlib import suppress

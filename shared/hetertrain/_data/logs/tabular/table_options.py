@@ -1,7 +1,5 @@
 """The arguments that settle how an ambiguous table is read."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, fields

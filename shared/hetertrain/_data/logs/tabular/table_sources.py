@@ -6,8 +6,6 @@ known by name. Any other column of labels is a suspect: the table is refused if 
 turns, and each has a series of values of its own.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice, pairwise

@@ -7,8 +7,6 @@ numbers that another clock confirms. Numbers that fit no reading or two, such as
 midnight.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

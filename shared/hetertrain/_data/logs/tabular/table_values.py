@@ -6,8 +6,6 @@ letter, such as ``12 A``, may be labels, so they need a unit in the header or a 
 point, it is 1234 in a file that commas separate, or in a column that also has whole numbers.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

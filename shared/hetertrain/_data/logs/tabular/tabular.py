@@ -1,7 +1,5 @@
 """Turns a table's columns into signals: a column for each, or rows of time, name and value."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Container, Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ unless a column of dates contradicts it; dates or times of day under any name; r
 a name such as ``uptime``; images that are named by their time.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Where databases begin: a new one is created with the schema of its release, see ``tables``."""
 
-from __future__ import annotations
-
 revision = "0001"
 down_revision = None
 branch_labels = None

@@ -1,7 +1,5 @@
 """Names the schema of release 9092b99. It is older than 0001, which release 9600e20 used again."""
 
-from __future__ import annotations
-
 revision = "0006"
 down_revision = "0001"
 branch_labels = None

@@ -1,7 +1,5 @@
 """Gives a database of release 9092b99 the schema of release 9600e20."""
 
-from __future__ import annotations
-
 from datetime import UTC
 
 import sqlalchemy as sa

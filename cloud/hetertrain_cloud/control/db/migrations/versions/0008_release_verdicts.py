@@ -1,7 +1,5 @@
 """Keep what each vehicle has found of a release."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

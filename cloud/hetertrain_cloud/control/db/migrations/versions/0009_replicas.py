@@ -1,7 +1,5 @@
 """Let several control planes share a database."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

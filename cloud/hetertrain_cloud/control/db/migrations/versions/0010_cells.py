@@ -1,7 +1,5 @@
 """Keep a data centre's cells, and the list of them."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

@@ -1,7 +1,5 @@
 """Add what processes share when they share no disk: objects, history and placement."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import sqlalchemy as sa

@@ -1,7 +1,5 @@
 """Keep the questions of fleet statistics."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

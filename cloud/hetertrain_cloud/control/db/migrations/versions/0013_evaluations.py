@@ -1,7 +1,5 @@
 """Let a question evaluate a version of a job."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

@@ -1,7 +1,5 @@
 """Let a job's code be replaced."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

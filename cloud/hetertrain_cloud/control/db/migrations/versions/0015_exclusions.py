@@ -1,7 +1,5 @@
 """Let a job leave vehicles out, and yield its vehicles to other jobs."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

@@ -1,7 +1,5 @@
 """Keep each node's software version."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

@@ -1,7 +1,5 @@
 """Remember which vehicles were forgotten, and how far their erasure has come."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

@@ -1,7 +1,5 @@
 """Let a job keep the input that its task declares."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

@@ -1,7 +1,5 @@
 """Keep each release's error in the field: by vehicle, for the fleet, and over time."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

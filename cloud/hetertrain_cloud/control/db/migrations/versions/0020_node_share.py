@@ -1,7 +1,5 @@
 """Remember to which job each vehicle is assigned."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

@@ -1,7 +1,5 @@
 """Let a user be an identity at an OpenID Connect provider."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

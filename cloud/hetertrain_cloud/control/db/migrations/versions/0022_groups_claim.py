@@ -1,7 +1,5 @@
 """Remember under which settings the identity provider sent, or omitted, a user's groups."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

@@ -1,7 +1,5 @@
 """Give releases a model name, a shadow and sealed facts, and mark unchecked vehicles."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

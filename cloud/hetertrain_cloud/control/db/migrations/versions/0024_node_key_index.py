@@ -1,7 +1,5 @@
 """Find nodes by their key, which each enrolment compares with all others."""
 
-from __future__ import annotations
-
 from alembic import op
 
 revision = "0024"

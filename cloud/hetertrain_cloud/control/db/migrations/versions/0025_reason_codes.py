@@ -1,7 +1,5 @@
 """Store vehicles' reason codes, so that no query has to match their sentences."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

@@ -1,7 +1,5 @@
 """Store each vehicle's part in each job, so that failures outlive heartbeats."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

@@ -1,7 +1,5 @@
 """Store what is installed on each vehicle, and what each job's package requires."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

@@ -1,7 +1,5 @@
 """Store the list of publishers that assignments carry."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

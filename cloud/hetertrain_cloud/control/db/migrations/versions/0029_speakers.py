@@ -1,7 +1,5 @@
 """Store who may speak for each vehicle, and which gateways may write to its inbox."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

@@ -1,7 +1,5 @@
 """Store which vehicles each broker must list because they have been there."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

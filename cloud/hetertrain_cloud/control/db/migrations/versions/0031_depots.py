@@ -1,7 +1,5 @@
 """Store which shards are depots."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

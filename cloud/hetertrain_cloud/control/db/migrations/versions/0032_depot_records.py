@@ -1,7 +1,5 @@
 """Store each depot's problems, and how far it has heard the cloud's orders."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 

@@ -1,7 +1,5 @@
 """End the gateways' leases on vehicles' general inboxes."""
 
-from __future__ import annotations
-
 from alembic import op
 
 revision = "0033"

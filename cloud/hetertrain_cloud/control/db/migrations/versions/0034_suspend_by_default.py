@@ -5,8 +5,6 @@ default, and 0.10.0 stored it in place of ``suspend`` while a job's nodes did no
 audit trail can therefore show that an operator has asked for it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import sqlalchemy as sa

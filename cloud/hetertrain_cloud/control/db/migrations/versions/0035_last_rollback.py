@@ -1,7 +1,5 @@
 """Remember the rollback that a job's aggregator was last told to make."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from alembic import op
 
