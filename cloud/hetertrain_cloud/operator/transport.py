@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Self
 
 from hetertrain_core.base.errors import ControlError
-from hetertrain_core.base.lean_imports import unbuilt_models
 from hetertrain_core.base.text import printable
 
 if TYPE_CHECKING:
@@ -69,8 +68,7 @@ class Client:
             headers=None if etag is None else {"If-Match": etag},
             work_seconds=request.route.work_seconds,
         )
-        with unbuilt_models():  # A response is not validated.
-            return request.parse(response.json() if response.content else None)
+        return request.parse(response.json() if response.content else None)
 
     def change[T](self, request: Request[T]) -> T:
         """Send a PUT or PATCH for the resource's current revision; see ``send``."""

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hetertrain_core.base.errors import HetertrainError
-from hetertrain_core.base.lean_imports import hidden
 from hetertrain_core.base.logging import capture_libraries, configure, get_logger
 from hetertrain_core.base.startup import large_imports
 from hetertrain_core.link.service import end_with_parent
@@ -24,9 +23,6 @@ if TYPE_CHECKING:
 def run_control(settings: CloudSettings) -> None:
     """Run the control plane."""
     with large_imports():
-        # The console uses the server of this library, and only its clients need these two.
-        with hidden("aiohttp"), hidden("requests"):
-            import_module("socketio")
         from hetertrain_cloud.server import service
 
     service.run_control(settings)

@@ -25,7 +25,6 @@ from hetertrain._cli.parts import all_commands, installed_commands
 from hetertrain._cli.portable import check_system
 from hetertrain_core.base import config
 from hetertrain_core.base.errors import HetertrainError
-from hetertrain_core.base.lean_imports import unbuilt_models
 from hetertrain_core.base.startup import large_imports
 from hetertrain_core.base.text import printable
 
@@ -129,7 +128,7 @@ def _commands_for(words: list[str]) -> dict[str, Command]:
 @cache
 def _import_parts() -> None:
     """Import all parts. It runs once, because ``large_imports`` keeps whatever exists for good."""
-    with large_imports(), unbuilt_models():
+    with large_imports():
         installed_commands()
 
 

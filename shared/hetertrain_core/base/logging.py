@@ -14,12 +14,9 @@ from functools import partial
 from itertools import count
 from typing import Any, TextIO, cast
 
-from hetertrain_core.base.config import SECRET_WORDS
-from hetertrain_core.base.lean_imports import deferred, hidden
+import structlog
 
-# structlog imports both for features that we never use: 5 MiB of every agent's memory.
-with hidden("rich"), deferred("asyncio"):
-    import structlog
+from hetertrain_core.base.config import SECRET_WORDS
 
 Logger = structlog.typing.FilteringBoundLogger
 """Logs events with fields."""

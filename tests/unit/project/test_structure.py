@@ -32,12 +32,6 @@ def test_only_one_file_touches_the_mqtt_client() -> None:
     assert users == ["shared/hetertrain_core/transport/mqtt.py"]
 
 
-def test_only_one_file_touches_the_library_of_logs() -> None:
-    """It is imported in a way that keeps out what draws tables."""
-    users = [path.relative_to(ROOT).as_posix() for path in SOURCES if "structlog" in _imports(path)]
-    assert users == ["shared/hetertrain_core/base/logging.py"]
-
-
 def test_nothing_that_travels_or_is_kept_is_pickled() -> None:
     users = [path.name for path in SOURCES if "pickle" in _imports(path)]
     assert users == []
@@ -47,38 +41,29 @@ def test_an_agent_loads_large_libraries_only_when_it_uses_them(tmp_path: Path) -
     (settings := tmp_path / "settings.toml").write_text("# Köln", encoding="utf-8")
     code = (
         "import pathlib, sys, hetertrain_vehicle.cli, hetertrain_vehicle.agent\n"
-        "assert not {'asyncio', 'cryptography'} & sys.modules.keys()\n"
+        "assert 'cryptography' not in sys.modules\n"
         "import hetertrain_core.identity.enrolment\n"
         "assert 'httpx2' not in sys.modules\n"
         "hetertrain_core.base.config.read_text(pathlib.Path(sys.argv[1]), 'the settings')\n"
         "assert not {'charset_normalizer', 'humanize', 'psutil'} & sys.modules.keys()\n"
-        "import asyncio, rich, structlog\n"
-        "asyncio.run(structlog.get_logger().ainfo('works'))"
     )
     subprocess.run([sys.executable, "-c", code, settings], check=True, timeout=300)
 
 
-def test_a_command_that_reads_loads_no_cryptography_and_builds_no_validator() -> None:
+def test_a_command_that_reads_loads_no_cryptography() -> None:
     code = (
-        "import sys, types, hetertrain._cli, hetertrain_core.identity.control\n"
+        "import sys, hetertrain._cli, hetertrain_core.identity.control\n"
         "hetertrain._cli.main(['--help'])\n"
-        "from hetertrain_cloud.client import routes\n"
-        "from hetertrain_cloud.operator.transport import Client\n"
-        "answer = types.SimpleNamespace(content=b'{}', json=dict)\n"
-        "client = Client(types.SimpleNamespace(ask=lambda *_, **__: answer))\n"
-        "found = client.send(routes.show_job('fuel')), client.send(routes.list_nodes())\n"
-        "assert not any(each.__pydantic_complete__ for each in found)\n"
-        "assert 'cryptography' not in sys.modules\n"
-        "assert 'hetertrain_cloud.decisions.fleet_comparison' not in sys.modules"
+        "assert 'cryptography' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=300)
 
 
-def test_an_agent_and_a_gateway_never_import_torch_or_what_draws_tables() -> None:
+def test_an_agent_and_a_gateway_never_import_torch() -> None:
     code = (
         "import sys, hetertrain_vehicle.cli, hetertrain_vehicle.agent, "
         "hetertrain_vehicle.trainer.process.trainer_process, "
-        "hetertrain_edge.service; sys.exit(bool({'torch', 'rich'} & sys.modules.keys()))"
+        "hetertrain_edge.service; sys.exit('torch' in sys.modules)"
     )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 

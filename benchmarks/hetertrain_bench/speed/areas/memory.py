@@ -151,11 +151,9 @@ CASES = (
     Case(name="dry-run-tiny", measure=partial(_dry_run, Tiny)),
     Case(name="dry-run-20m", measure=partial(_dry_run, Medium)),
     Case(name="dry-run-100m", measure=partial(_dry_run, Large), memory_ratio_max=5.5),
-    Case(name="idle-agent", measure=_idle_agent, memory_mib_max=60),
+    Case(name="idle-agent", measure=_idle_agent, memory_mib_max=80),
     Case(
-        name="job-status",
-        measure=partial(_command, ("job", "status", JOB), url_path("jobs", JOB)),
-        cpu_ratio_max=1.6,
+        name="job-status", measure=partial(_command, ("job", "status", JOB), url_path("jobs", JOB))
     ),
     Case(name="node-list", measure=partial(_command, ("node", "list"), "/nodes")),
     Case(name="help", measure=_help),

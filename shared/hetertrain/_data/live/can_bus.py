@@ -14,7 +14,6 @@ from hetertrain._data.live.table import POLL_SECONDS, OnSignals, SignalsHeard, l
 from hetertrain._data.logs.files import read_frames
 from hetertrain._data.signals.can import load_catalog
 from hetertrain_core.base.errors import SettingsError, install_advice
-from hetertrain_core.base.lean_imports import hidden
 from hetertrain_core.base.logging import get_logger
 
 RETRY_SECONDS = 5.0
@@ -38,8 +37,7 @@ class CanSource:
     def __init__(self, parts: SplitResult, dbc_file: str, on_signals: OnSignals) -> None:
         """Raises ``SettingsError`` if the extra is missing, or the address or DBC file is wrong."""
         try:
-            with hidden("asammdf"):  # python-can would load it and pandas, which take 110 MiB.
-                import can
+            import can
             import cantools  # noqa: F401  # for load_catalog
         except ImportError as error:
             advice = install_advice("can")

@@ -13,7 +13,6 @@ from hetertrain._data.logs.log import Log, SignalSelection, check_size
 from hetertrain._data.logs.tabular.table_options import TableOptions
 from hetertrain._data.skipped import Skipped
 from hetertrain_core.base.errors import HetertrainError, LogError, SettingsError, install_advice
-from hetertrain_core.base.lean_imports import hidden
 from hetertrain_core.base.log_formats import FORMATS, format_of, suffixes
 
 if TYPE_CHECKING:
@@ -137,8 +136,8 @@ def read_frames(path: Path | str) -> Iterator[can.Message | None]:
         SettingsError: a library is missing.
     """
     with _typed_errors(path := Path(path)):
-        with hidden("asammdf"):  # python-can would load it and pandas, which take 110 MiB.
-            from hetertrain._data.logs.formats.can_frames import with_bus_names
+        from hetertrain._data.logs.formats.can_frames import with_bus_names
+
         yield from with_bus_names(_frames(path))
 
 
