@@ -98,7 +98,7 @@ def keep_dropout(model: Any) -> None:
 
     nodes = [each for each in model.graph.all_nodes() if each.op_type == "Dropout"]
     for number, node in enumerate(nodes):
-        x, ratio, mode, *_ = *node.inputs, None, None
+        x, ratio, mode = [*node.inputs, None, None][:3]
         is_active = None if mode is None else ir.convenience.get_const_tensor(mode)
         if is_active is not None and is_active.numpy():
             op = (tape := ir.tape.Tape()).op

@@ -5,6 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from math import inf
+from typing import Any
 
 from sqlalchemy import func, select
 
@@ -113,12 +114,13 @@ def _shown(plane: ControlPlane, stores: Stores, job: Job, *, is_listed: bool) ->
         records = depots.read(transaction, plane.live, plane.now()) if job.trains else []
         troubled, num_behind = depots.of_job(transaction, records, job)
     code, text = depots.waiting(standing.waiting, troubled, num_behind, census.num_vehicles(job))
-    newest = next(iter(measurements(history, history.metrics(1))), None)
+    newest = next(iter(measurements(history, _newest_surviving(history))), None)
     status, top, headline = plane.live.status(job.name), history.best(), history.headline()
     versions = (-1 if top is None else top, -1 if newest is None else newest.version)
     of_best, of_newest = map(history.evaluations(versions).get, versions)
     rounds = history.newest_evaluations("nodes", 3)
-    on_nodes = next((each for each in rounds if each.is_complete), None)
+    is_discarded = history.ancestry.is_discarded
+    on_nodes = next((e for e in rounds if e.is_complete and not is_discarded(e.version)), None)
     version, num_vehicles = history.newest(), census.num_vehicles(job)
     cost = None
     if version is not None and history.subject is not None:
@@ -232,6 +234,14 @@ def _shown(plane: ControlPlane, stores: Stores, job: Job, *, is_listed: bool) ->
         ],
         live=None if status is None else JobLive.of(status),
     )
+
+
+def _newest_surviving(history: JobResults) -> list[dict[str, Any]]:
+    """Return the row of the newest measured version that no rollback has discarded, if any."""
+    rows, is_discarded = history.metrics(1), history.ancestry.is_discarded
+    if rows and is_discarded(rows[0]["version"]):
+        rows = [each for each in history.metrics() if not is_discarded(each["version"])]
+    return rows[-1:]
 
 
 def _unsaved_best(

@@ -14,13 +14,14 @@ from typing import Literal
 
 from sqlalchemy import select
 
+from hetertrain_cloud.control.db.declaration import declaration_of
 from hetertrain_cloud.control.db.tables import Job, Node, Release
 from hetertrain_cloud.control.jobs.groups import VALUES_MAX
 from hetertrain_cloud.control.queries.job_results import JobResults, PrivateRecord
 from hetertrain_cloud.control.releases.create.lineage import line_of
 from hetertrain_cloud.control.releases.production_error import by_label
 from hetertrain_cloud.control.releases.released_versions import in_use, releases_of, stands_for
-from hetertrain_cloud.control.releases.releases import NewRelease, labels_for
+from hetertrain_cloud.control.releases.releases import NewRelease, input_of, labels_for
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.decisions.divergence import FleetScore
 from hetertrain_cloud.decisions.lifecycle import Phase
@@ -36,6 +37,7 @@ from hetertrain_core.evaluation.comparison import (
 )
 from hetertrain_core.evaluation.difference import TOLERANCE, Difference
 from hetertrain_core.evaluation.evaluation import Headline, Result
+from hetertrain_core.protocol.signals.units import is_respelt
 
 Data = Literal["same", "alike", "later"]
 Labels = Mapping[str, str]
@@ -111,7 +113,7 @@ def contests(
         is_copy = stands_for(job, release)
         if digest == release.origin.digest or (is_copy and not version):
             continue
-        if wanted.other_interface and not is_own:
+        if wanted.other_interface and not (is_own and _has_same_target(job, release)):
             continue  # Models with other inputs or outputs solve another problem.
         # A fleet's figure says nothing about a part of that fleet.
         is_whole = (labels | release.labels).items() <= job.specification["eligible_labels"].items()
@@ -130,6 +132,15 @@ def contests(
                 [*history.roster(), *(new.results if new else ())]
             ),
         )
+
+
+def _has_same_target(job: Job, release: Release) -> bool:
+    """Tell whether a job still predicts what its release does, as far as both declare that."""
+    if not ((declared := declaration_of(job)) and (before := input_of(release))):
+        return True
+    new, old = declared.input.meaning, before.meaning
+    is_same = all(new[key] == old[key] for key in ("target", "horizon_seconds"))
+    return is_same and is_respelt(old["target_unit"], new["target_unit"])
 
 
 @dataclass(frozen=True, slots=True)

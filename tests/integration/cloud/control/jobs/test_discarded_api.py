@@ -32,7 +32,9 @@ def folder(bench, client):  # noqa: ARG001  # It creates the job.
 
 def named(client):
     found = [client.get(f"{JOB}/versions/{name}").json()["version"] for name in ("best", "latest")]
-    return [*found, client.get(JOB).json()["best"]]
+    job = client.get(JOB).json()
+    assert job["newest"]["version"] == found[-1], "the job's page calls this version the latest"
+    return [*found, job["best"]]
 
 
 def test_no_name_means_a_discarded_version_at_any_step_of_a_rollback(bench, client, folder):

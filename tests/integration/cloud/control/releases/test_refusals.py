@@ -2,6 +2,8 @@
 
 import pytest
 
+from hetertrain_cloud.control.db.tables import Job, Release
+from hetertrain_core.releases.release import Manifest
 from tests.support.cloud.control import JOB, code, enrol
 from tests.support.cloud.jobs.comparisons import Rounds
 from tests.support.cloud.releases import PATH, create, run, weights_only
@@ -79,6 +81,21 @@ def test_a_worse_group_refuses_the_release_only_for_its_vehicles(released, run):
     assert "3 against 1 on 4 vehicles where region=south" in said
     assert attempt(released, labels={"region": "south"}) == "version_worse"
     assert attempt(released, labels={"region": "north"}) == "created"
+
+
+@pytest.mark.parametrize(("unit", "outcome"), [("m/s²", "created"), ("g", "version_worse")])
+def test_a_jobs_errors_are_only_compared_while_its_target_means_the_same(released, unit, outcome):
+    def declared(unit):
+        target = {"signal": "surge", "unit": unit}
+        return {"signals": ["speed"], "units": [""], "rate": 1, "window": 1, "target": target}
+
+    with released.bench.plane.database.begin() as transaction:
+        files = {"model.onnx": {"sha256": "0" * 64, "bytes": 1}}
+        manifest = Manifest(job="fleet", number=1, version=7, files=files, input=declared("g"))
+        transaction.get_one(Release, "fleet-1").manifest = manifest.text()
+        transaction.get_one(Job, "fleet").declaration = {"input": declared(unit)}
+    released.play(9, {9: [9.8] * 8})
+    assert attempt(released, other_interface=True) == outcome
 
 
 def test_two_broken_sensors_refuse_nothing(released):
