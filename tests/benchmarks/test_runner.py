@@ -102,9 +102,9 @@ def test_the_command_passes_its_seeds_on_and_reports_them(capsys, monkeypatch):
 
 @pytest.mark.parametrize("seeds", ["", "1,", "1,1", "-1", "1-3", "1.5", str(2**32)])
 def test_the_command_refuses_what_is_no_list_of_different_seeds(seeds, capsys):
-    with pytest.raises(SystemExit):
+    with pytest.raises(SystemExit) as end:
         _cli.main(["bench", "tables", f"--seeds={seeds}"])
-    assert "must be different numbers" in capsys.readouterr().err
+    assert (end.value.code, "--seeds:" in capsys.readouterr().err) == (2, True)
 
 
 def test_seeds_that_could_not_take_effect_are_refused(capsys, tmp_path):

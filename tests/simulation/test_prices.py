@@ -1,5 +1,7 @@
 """A fleet learns targets far beyond the first limit on values, also behind gateways."""
 
+import re
+
 import pytest
 import torch
 from torch import nn
@@ -79,4 +81,4 @@ def test_a_gateway_names_the_tensor_of_an_update_that_it_refuses(tmp_path):
     }
     fleet = ExplainedFleet(parse_scenario(scenario), 0, tmp_path, is_checked=False)
     fleet.run()
-    assert "in tensor 'bias' is over 1024" in fleet.refusals.by_reason["too_large"].worst.detail
+    assert re.search("'bias'.*1024", fleet.refusals.by_reason["too_large"].worst.detail)

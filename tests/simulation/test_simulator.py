@@ -187,7 +187,7 @@ def test_progress_that_comes_back_after_a_crash_is_found(monkeypatch: pytest.Mon
     troubles = {"crash_seconds": 1.0, "restart_seconds": (0.5, 1.0)}
     vehicles = [{"count": 2, "step_seconds": (0.05, 0.1)} | troubles]
     scenario = parse_scenario({"name": "test", "seconds": 60.0, "vehicles": vehicles})
-    with pytest.raises(ViolationError, match="steps that were sent"):
+    with pytest.raises(ViolationError, match=r"update \d+ .*steps"):
         [simulate(scenario, seed) for seed in range(20)]
 
 

@@ -1,6 +1,7 @@
 """``bench federation``: its sides are treated alike, it resumes, and it shows what is missing."""
 
 import json
+import re
 from dataclasses import replace
 
 import numpy as np
@@ -117,7 +118,7 @@ def test_what_cannot_be_measured_is_refused_with_its_reason(command, words, prob
 
 def test_too_little_data_for_the_cars_is_refused(command, monkeypatch):
     monkeypatch.setattr(federation, "CASES", (replace(CASE, cars=30),))
-    assert "enough data for 6 cars" in command("")
+    assert re.search(r"\b6 cars", command(""))
 
 
 def test_a_longer_run_stands_for_a_shorter_one_and_a_damaged_one_is_made_again(tmp_path):

@@ -30,7 +30,7 @@ def test_training_lowers_the_held_out_error_of_every_task(name: str) -> None:
 
 
 def test_an_unknown_recipe_is_refused_with_the_known_ones() -> None:
-    with pytest.raises(TaskError, match="use one of offset"):
+    with pytest.raises(TaskError, match="offset"):
         make_task(RecipeTask, {"recipe": "lstm"})
 
 

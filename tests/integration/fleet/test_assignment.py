@@ -81,7 +81,7 @@ def test_a_job_that_needs_more_than_a_vehicle_has_is_refused_with_the_reason(
         return fleet.json("node", "show", "car-1")["live"]["refused_jobs"]
 
     wait_until(refused, "a refusal")
-    assert refused()["heavy"].startswith("the job needs memory_mib >= 1e9: it is ")
+    assert "memory_mib >= 1e9" in refused()["heavy"]
     fleet.run("job", "stop", "heavy")
 
 

@@ -137,4 +137,4 @@ def test_a_release_is_a_start_for_try_even_after_its_job_is_deleted(fleet):
     printed = fleet.run("try", task, *GROWN, "--initial-model", "release:first-1", *flags)
 
     results = json.loads(printed)["results"]
-    assert results["conversion"]["notes"][0] == "signals matched by name: new x; moved b"
+    assert results["conversion"]["notes"][0].endswith("new x; moved b")

@@ -166,7 +166,8 @@ def test_it_tells_how_a_broker_limits_a_connection(start: Start, limit: Limit, f
 def test_a_broker_that_discards_without_an_answer_drops(start: Start) -> None:
     trial = replace(TRIAL, load=replace(LOAD, seconds=2))
 
-    assert "skipped without an answer" in run(start(Limit(5, action="ignore")), trial).found
+    found = run(start(Limit(5, action="ignore")), trial).found
+    assert (found.startswith("drops:"), "skipped" in found) == (True, True)
 
 
 def test_an_allowance_that_absorbs_the_burst_is_named_as_not_ruled_out(start: Start) -> None:

@@ -94,7 +94,7 @@ def test_no_code_runs_beside_a_thread_that_began_earlier(
 ) -> None:
     early = "from threading import *; Thread(target=Event().wait, daemon=True).start()"
     at_python_start(monkeypatch, code.parent, early)
-    with pytest.raises(TaskError, match="cannot be entered: the process has 2 threads"):
+    with pytest.raises(TaskError, match="2 threads"):
         try_task(code, code.with_name("scratch"), "counting:", {})
 
 

@@ -40,5 +40,5 @@ def test_each_choice_takes_effect_behind_a_gateway() -> None:
 
 
 def test_a_scenario_is_refused_as_a_job_would_be() -> None:
-    with pytest.raises(SettingsError, match="auto has no option eta"):
+    with pytest.raises(SettingsError, match=r"auto.*\beta\b"):
         parse_scenario(FLEET | {"strategy_options": {"eta": 1}})

@@ -1,5 +1,7 @@
 """How a private job ends early, and what it says when it cannot reach its end."""
 
+import re
+
 import pytest
 
 from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord
@@ -62,7 +64,7 @@ def test_stop_when_ends_the_plan(tmp_path):
     standing, summary = world.cloud.evaluation.standing, summarise([Result(**MEASURED)])
     standing.record(EvaluationRecord(version=0, source=standing.source, digest="", summary=summary))
     world.finish()
-    assert world.cloud.outcome == "the target r2 >= 0.9 was met: r2 is 0.95"
+    assert re.search(r"r2 >= 0\.9\b.*0\.95", world.cloud.outcome)
     assert_ended(world)
 
 

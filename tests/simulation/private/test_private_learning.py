@@ -172,7 +172,7 @@ def test_a_model_that_is_too_large_is_refused_with_advice():
     ],
 )
 def test_an_option_without_effect_in_a_private_job_is_refused(options):
-    with pytest.raises(ValidationError, match=f"a private job cannot have {next(iter(options))}"):
+    with pytest.raises(ValidationError, match=f"private.*{next(iter(options))}"):
         JobOptions(privacy={"epsilon": 4}, **options)
 
 

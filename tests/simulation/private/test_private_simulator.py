@@ -111,7 +111,7 @@ def test_a_batch_that_is_counted_twice_is_found(monkeypatch):
 
 def test_an_acknowledged_report_that_is_lost_is_found(monkeypatch):
     monkeypatch.setattr(Inbox, "all", lambda _self: [])
-    with pytest.raises(ViolationError, match="was acknowledged and is lost"):
+    with pytest.raises(ViolationError, match=r"report \d+ .*lost"):
         run(vehicles=[{"count": 3}], privacy=PRIVACY | {"vehicles": 8}, cloud={"crash_seconds": 60})
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import math
+import re
 import threading
 from pathlib import Path
 
@@ -162,7 +163,7 @@ class Unnamed(Level):
 
 
 def test_a_metric_without_a_direction_is_refused(run) -> None:
-    with pytest.raises(TaskError, match=r"'deviation' is neither .* headline_direction"):
+    with pytest.raises(TaskError, match=r"'deviation'.*headline_direction"):
         run("Unnamed")
 
 
@@ -305,6 +306,4 @@ class Collapsing(Level):
 
 @pytest.mark.slow
 def test_a_trial_warns_of_a_learning_rate_that_collapses_early(run):
-    assert "after 7 steps it was below 1 % of its peak on the median one" in str(
-        run("Collapsing")["warnings"]
-    )
+    assert re.search(r"\b7 steps.* 1 %", str(run("Collapsing")["warnings"]))

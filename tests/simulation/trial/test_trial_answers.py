@@ -234,7 +234,9 @@ def test_job_options_are_compared(run, compared):
 
 @pytest.mark.slow
 def test_a_parameter_of_the_task_takes_precedence_over_a_job_option(run):
-    assert "check that the task uses policy" in run(f"{SHORT} --compare policy=a,b")
+    found = run(f"{SHORT} --compare policy=a,b --json")["comparison"]
+    assert found["parameter"] == "policy"
+    assert len({row["fleet"] for row in found["rows"]}) == 1, "the task ignores its parameter"
 
 
 @pytest.mark.parametrize(
@@ -407,11 +409,12 @@ def test_sizes_that_train_continuously_are_simulated_in_full_or_else_unknown(run
 
 @pytest.mark.slow
 def test_turns_that_end_before_the_data_has_arrived_are_too_short(run):
-    text = run("--steps 10 --step-seconds 0.1 --never-together --vehicles 4")
-    assert "% of the sample's data had arrived" in text
+    found = run("--steps 10 --step-seconds 0.1 --never-together --vehicles 4 --json")
+    assert found["is_too_short"]
+    assert re.search(r"\d+ % .*arrived", " ".join(found["advice"]))
 
 
 @pytest.mark.slow
 def test_an_option_that_turns_lack_leaves_a_large_fleet_unknown(run):
     text = run(f"{SHORT} --vehicles 300 --option compression=off")
-    assert text.startswith("300 vehicles: unknown. The sample of 3 vehicles")
+    assert re.match(r"300 vehicles: unknown\D+3 vehicles", text)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 from pathlib import Path
 
@@ -135,7 +136,7 @@ def test_fewer_vehicles_than_folders_are_a_sample_with_a_warning(run):
 @pytest.mark.slow
 def test_a_private_trial_repeats_the_folders_for_a_larger_fleet(run):
     found = run(num_vehicles=20, steps=1, privacy={"epsilon": 8, "versions": 2})
-    assert any("the 20 vehicles repeat the data of 3" in text for text in found["warnings"])
+    assert any(re.search(r"\b20 vehicles repeat\D+3\b", text) for text in found["warnings"])
 
 
 @pytest.mark.slow

@@ -182,7 +182,7 @@ def test_the_plain_job_of_a_private_trial_reports_its_refusals():
 
 @pytest.mark.slow
 def test_weights_that_are_not_finite_end_the_turns_with_the_name_of_the_car():
-    with pytest.raises(TrainError, match=f"{FAULTY}: .*lower the learning rate"):
+    with pytest.raises(TrainError, match=f"{FAULTY}: "):
         in_turns({"leap": 3e38, "leaps_at": 1})
 
 

@@ -199,8 +199,9 @@ def test_a_model_of_the_callers_is_refused_and_not_trained():
 
 def test_a_file_of_the_users_is_not_replaced_by_the_model(tmp_path):
     (tmp_path / "best-model.safetensors").write_text("mine")
-    with pytest.raises(SettingsError, match="not written by this command"):
+    with pytest.raises(SettingsError, match=r"best-model\.safetensors"):
         run(output=tmp_path)
+    assert (tmp_path / "best-model.safetensors").read_text() == "mine"
 
 
 @pytest.mark.parametrize(

@@ -167,4 +167,4 @@ def test_the_first_month_counts_the_package():
     month, _ = traffic_lines(
         parse(JobShown, {"specification": {}, "vehicles_eligible": 2}), 10, 900_000_000
     )
-    assert "about 900 MB in the first month" in month
+    assert "900 MB" in month

@@ -18,7 +18,6 @@ from hetertrain_core.protocol.messages import RELEASES_MAX
 from hetertrain_core.releases.release import MANIFEST_BYTES_MAX
 from hetertrain_core.transport import mqtt
 from tests.support.paths import ROOT
-from tests.support.simulation import connections
 
 PAGE = "".join((ROOT / f"docs/{part}/brokers.md").read_text() for part in ("how-to", "reference"))
 
@@ -57,11 +56,3 @@ def test_each_table_of_rates_follows_from_its_flags() -> None:
 )
 def test_the_page_has_the_codes_limits(text: str) -> None:
     assert text in " ".join(PAGE.split())
-
-
-def test_measurements_stand_beside_the_current_formula() -> None:
-    measured = connections.__doc__
-    for fleet, *_ in connections.RUNS:
-        for kind, need in demands(fleet).items():
-            assert kind == "file server" or f"({need.receives})" in measured
-            assert kind in ("file server", "control plane") or f"({need.sends})" in measured

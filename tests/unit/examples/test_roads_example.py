@@ -77,7 +77,7 @@ def test_a_gateway_with_too_few_readings_says_so(download):
     node = convert(download)
     (node.data_directory / "speeds.csv").write_text("minute,11\n0,60\n")
 
-    with pytest.raises(TaskError, match="three hours of readings"):
+    with pytest.raises(TaskError, match="three hours"):
         ROADS["Roads"]().model(node)
 
 

@@ -69,4 +69,4 @@ def test_a_trial_over_days_warns_of_it(tmp_path):
     task = write_task(tmp_path, BY_TORCH)
     options = {"by": "car", "days": 1, "minutes_a_day": 2, "step_seconds": 1.0, "skip_export": True}
     result = try_task(task, table(2), **options)
-    assert any("growing data moves rows across the split" in each for each in result.warnings)
+    assert any("is_held_out(" in each for each in result.warnings)

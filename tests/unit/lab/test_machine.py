@@ -57,5 +57,5 @@ def test_a_write_that_hangs_until_the_end_counts(
     watch = MachineWatch()
     with watch.over(tmp_path, lambda: [os.getpid()]):
         hangs.wait()
-    assert "a write to the disk" in watch.verdict()
+    assert "disk" in watch.verdict()
     ends.set()

@@ -298,7 +298,7 @@ def test_a_fit_that_agrees_or_does_not_feed_the_model_is_not_named(name):
 
 def test_the_example_is_of_a_column_that_the_model_gets():
     task = task_with(lambda rows: standardised(rows[["trip", "volts"]]).volts)
-    assert "in column 'volts' becomes" in warnings_of(task)[0]
+    assert "column 'volts'" in warnings_of(task)[0]
 
 
 def test_a_vehicle_with_its_own_last_layer_may_have_its_own_classes():
@@ -353,7 +353,7 @@ def test_a_failure_names_an_encoder_that_may_have_caused_it():
         return model(batch[0] @ torch.ones(3, 1)).sum()
 
     task = task_with(lambda rows: pd.get_dummies(rows.state[rows.state != "charging"]), loss=loss)
-    with pytest.raises(TaskError, match=r"A possible cause: each vehicle fits get_dummies"):
+    with pytest.raises(TaskError, match="get_dummies"):
         warnings_of(task)
 
 

@@ -76,7 +76,7 @@ def test_a_private_trial_recommends_no_pooled_metric_because_it_pools_nothing(mo
     results = [Result(node=name, metrics={"mse": 1, "miou": 0.5}, examples=8) for name in "ab"]
     report = replace(report, noisy=replace(report.noisy, summary=summarise(results, "mse")))
     (text,) = (each for each in report.all_warnings() if "miou" in each)
-    assert text.endswith("a private job pools no metric")
+    assert ("private" in text, "metrics.iou" in text) == (True, False)
 
 
 @pytest.mark.soak

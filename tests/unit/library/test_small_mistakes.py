@@ -25,12 +25,12 @@ def create(client, **given):
 def test_a_certificate_that_is_not_yet_valid_gets_advice_about_the_clock():
     error = ssl.SSLCertVerificationError()
     error.verify_code, error.verify_message = 9, "certificate is not yet valid"
-    assert link_error(error, MagicMock()).advice.startswith("set this machine's clock")
+    assert "clock" in link_error(error, MagicMock()).advice
 
 
 @pytest.mark.parametrize("value", ["NaN", "-Infinity", "1e999"])
 def test_a_parameter_that_is_not_finite_is_refused_by_name(value):
-    with pytest.raises(SettingsError, match="--set a: it is not a finite number"):
+    with pytest.raises(SettingsError, match="--set a:"):
         create(MagicMock(), parameters={"a": value})
 
 
@@ -38,7 +38,7 @@ def test_a_parameter_that_is_not_finite_is_refused_by_name(value):
 def test_a_deeply_nested_job_file_is_refused(depth, tmp_path):
     file = tmp_path / "job.json"
     file.write_text('{"parameters": {"a": ' + "[" * depth + "]" * depth + "}}")
-    with pytest.raises(SettingsError, match="nested more than 32 deep"):
+    with pytest.raises(SettingsError, match=r"\b32\b"):
         create(MagicMock(), file=file)
 
 

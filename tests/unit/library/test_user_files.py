@@ -65,7 +65,7 @@ def test_a_misspelt_rule_variable_stops_the_vehicle(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(f"HETERTRAIN_{name}", "Vehicle.Speed < 1")
-    with pytest.raises(SettingsError, match=rf"{name}: did you mean \w+TRAIN_WHEN"):
+    with pytest.raises(SettingsError, match=rf"{name}.*\w+TRAIN_WHEN"):
         vehicle(None)
 
 

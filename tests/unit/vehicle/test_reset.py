@@ -101,7 +101,7 @@ def test_a_linked_data_folder_is_emptied_and_what_lies_further_is_only_named(car
 
 def test_a_data_link_to_a_folder_that_holds_the_vehicle_itself_is_refused(car):
     (car.state / "data").symlink_to(car.root)
-    assert "more than its data" in car.refuses("--yes", "--delete-data")
+    assert str(car.root) in car.refuses("--yes", "--delete-data")
 
 
 def test_settings_that_another_part_shares_are_refused(car):

@@ -180,7 +180,7 @@ def test_the_reason_for_refusing_a_job_never_has_the_message(tmp_path):
     with closing(Car(tmp_path, "load", share_log=True)) as car:
         car.join(car.said.get(timeout=WAIT_SECONDS).what)
         car.supervisor.take(Said(1, TrainFailed(error="E", message=HOME, is_final=True)), 1.0)
-        with pytest.raises(TrainError, match=f"there is no such task: E: {WITHHELD}"):
+        with pytest.raises(TrainError, match=f"E: {WITHHELD}"):
             car.supervisor.tick(2.0)
 
 

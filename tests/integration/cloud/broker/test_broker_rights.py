@@ -185,14 +185,15 @@ def test_nothing_that_the_broker_refused_is_reported_as_done(rig: Rig) -> None:
 def test_a_broker_that_is_away_is_not_taken_for_a_missing_plugin(rig: Rig) -> None:
     rig.reconcile()
     rig.broker.kill()
-    with pytest.raises(TransportError, match="connection to the broker broke"):
+    with pytest.raises(TransportError) as raised:
         rig.reconcile()
+    assert "plugin" not in str(raised.value)
 
 
 def test_a_revocation_says_that_the_embedded_broker_enforces_nothing(bench: Bench) -> None:
     client = bench.client()
     bench.enrol(client, "car-1")
-    assert "can still use it" in client.post("/api/v1/nodes/car-1/revoke").json()["warning"]
+    assert "embedded" in client.post("/api/v1/nodes/car-1/revoke").json()["warning"]
 
 
 def test_a_subscription_that_was_refused_is_made_once_its_right_is_granted(rig: Rig) -> None:

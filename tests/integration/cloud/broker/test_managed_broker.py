@@ -151,7 +151,7 @@ def test_a_port_that_is_taken_is_an_error(settings: CloudSettings) -> None:
 
 def test_a_missing_mosquitto_is_named(settings: CloudSettings, monkeypatch) -> None:
     monkeypatch.setattr("shutil.which", lambda *_, **__: None)
-    with pytest.raises(SettingsError, match=r"needs Mosquitto 2.*--broker embedded"):
+    with pytest.raises(SettingsError, match=r"Mosquitto 2.*--broker embedded"):
         managed(settings)
 
 

@@ -1,5 +1,6 @@
 """A change of rights reaches a real Mosquitto that is still loading the change before."""
 
+import re
 import signal
 import socket
 import ssl
@@ -94,7 +95,7 @@ def test_a_revocation_during_a_slow_reload_takes_effect(path, folder):
 
 def test_a_broker_that_never_reads_its_files_is_reported(folder, monkeypatch):
     monkeypatch.setattr(reload, "CONFIRM_SECONDS", 0.0)
-    with pytest.raises(TransportError, match="has not read its files"):
+    with pytest.raises(TransportError, match=re.escape(str(folder))):
         reload.reload_until_confirmed(folder, lambda: None)
 
 

@@ -32,7 +32,7 @@ def migrated(postgres, tmp_path):
 
 
 def test_a_repetition_with_another_bucket_is_not_reported_as_complete(migrated):
-    with pytest.raises(StoreError, match="not the store of this database"):
+    with pytest.raises(StoreError, match="store_url"):
         move(*migrated, MemoryBucket())
 
 

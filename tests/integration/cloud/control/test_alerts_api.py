@@ -164,7 +164,8 @@ def test_a_reflashed_vehicle_raises_an_alert_for_a_week(bench):
 def test_skipped_batches_are_reported(bench):
     for car, count in (("car-1", 0), ("car-2", 3)):
         bench.plane.live.see(make_state(car, skipped_batches=count))
-    assert "1 vehicle has skipped bad batches: car-2." in str(asked(bench))
+    (alert,) = (each for each in asked(bench)["items"] if each["code"] == "batches_skipped")
+    assert ("car-1" in alert["text"], "car-2" in alert["text"]) == (False, True)
 
 
 def test_a_jobs_status_counts_the_vehicles_that_have_given_up_the_class_offset(bench):

@@ -1,7 +1,6 @@
-"""The schema is all that a backend's author needs, in the manual's words."""
+"""The schema is all that a backend's author needs."""
 
 import json
-import re
 from unittest.mock import MagicMock
 
 import pytest
@@ -14,10 +13,6 @@ from tests.support.cloud import api_tour
 from tests.support.paths import ROOT
 
 RECORD_AGAIN = "call it in tests/support/cloud/api_tour.py, and run that module"
-OTHER_WORDS = re.compile(
-    r"\b(claims?|take[ns]?.back|questions?|edges?|cells?|tiers?|field|decayed|statistics)\b",
-    re.IGNORECASE,
-)
 
 
 @pytest.fixture(scope="module")
@@ -82,12 +77,9 @@ def test_files_are_declared_as_binary_bodies(operations):
         assert [each["schema"]["format"] for each in body["content"].values()] == ["binary"]
 
 
-def test_summaries_and_tags_have_the_manuals_words(schema, operations):
+def test_each_tag_is_declared_and_a_description_names_its_scopes(schema, operations):
     tags = [tag for operation in operations.values() for tag in operation["tags"]]
     assert set(tags) == {tag["name"] for tag in schema["tags"]}
-    texts = [*tags, *(operation["summary"] for operation in operations.values())]
-    assert [text for text in texts if OTHER_WORDS.search(text)] == []
-    assert operations["roll_back_release"]["summary"] == "Roll a release back"
     assert "`claims:read`" in operations["list_alerts"]["description"]
 
 

@@ -165,5 +165,5 @@ def test_a_stored_half_character_lists_again_and_its_audit_chain_verifies(bench)
 
 def test_a_file_that_is_nested_too_deeply_is_refused_by_name(tmp_path):
     (tmp_path / "job.toml").write_text("a = " + "[" * 600 + "]" * 600)
-    with pytest.raises(SettingsError, match=r"job\.toml: it is nested too deeply"):
+    with pytest.raises(SettingsError, match=r"job\.toml"):
         read_toml(tmp_path / "job.toml", "the job")

@@ -159,7 +159,7 @@ def test_hub_files_are_exactly_those_that_the_task_uses(plan, create, tmp_path, 
 
 def test_a_token_in_the_code_is_not_sent_with_hub_files(plan, create):
     made, _ = plan(f"token = 'hf_{'x' * 34}'")
-    with pytest.raises(TaskError, match=r"mine\.py contains a Hugging Face token"):
+    with pytest.raises(TaskError, match=r"mine\.py.*token"):
         create(Cloud(), made, hub_files=True)
 
 

@@ -97,10 +97,10 @@ def test_the_menu_of_filters_and_the_map_count_what_they_lack(bench, monkeypatch
     async def look(page):
         menu = dict(page.field("Add a filter").props["options"])
         for group in ("Job", "Label", "Blocked by rule"):
-            assert [text for _, text in menu[group]][1:] == ["2 more are not listed"]
+            assert [text.split()[0] for _, text in menu[group][1:]] == ["2"]
         await page.unfold("Map")
 
-    assert "The map omits 2 more nodes" in visit(bench, nodes.SCREEN, look)
+    assert "2 more nodes" in visit(bench, nodes.SCREEN, look)
 
 
 def test_a_comparison_counts_the_jobs_that_it_lacks(bench, monkeypatch):

@@ -15,10 +15,10 @@ from hetertrain_cloud.operator.access.login import AUTHORITY_VARIABLE
 from hetertrain_cloud.operator.releases.publisher_commands import create_at_login
 from hetertrain_cloud.operator.releases.publishers import Keys
 from hetertrain_cloud.operator.transport import Client
-from hetertrain_core.base.errors import CredentialError, SettingsError
+from hetertrain_core.base.errors import CredentialError, SettingsError, TaskError
 from hetertrain_core.releases.packages.packages import public_bytes
 from hetertrain_lab.sim.stories.hostile.keys import AUTHORITY, certificate_pem
-from tests.support.cloud.releases import client, create, run, sign, weights_only
+from tests.support.cloud.releases import PATH, client, create, run, sign, weights_only
 
 __all__ = ["client", "run", "weights_only"]
 pytestmark = pytest.mark.usefixtures("weights_only")
@@ -50,9 +50,12 @@ def test_release_show_advises_a_command_that_signs_only_what_it_showed(bench, cl
     export_next(bench.plane)
     advice = run("release show fleet-1").out.partition("Next: hetertrain ")[2]
     alter("fleet-1", "<= 1", "<= 9", watch="mae <= 9 for 2h")
-    assert "not signed: the release's watch" in run(advice).err
+    refused = run(advice)
+    assert (refused.code != 0, "watch" in refused.err) == (True, True)
+    assert client.get(f"{PATH}/fleet-1").json()["publisher"] is None
     alter("fleet-1", "<= 9", "<= 1", watch="mae <= 1 for 2h")
-    assert "signing fleet-1 for use: version 7 of fleet, with the rule" in run(advice).err
+    assert "version 7" in run(advice).err
+    assert client.get(f"{PATH}/fleet-1").json()["publisher"] == "anna"
 
 
 def test_a_manifest_that_repeats_a_field_is_not_signed(bench, client, run, alter):
@@ -132,7 +135,8 @@ def test_nothing_is_signed_unless_the_cloud_says_whether_it_is_a_shadow(
     answer = create(client) | {"state": "unsigned"}
     answer["origin"]["is_shadow"] = unclear
     monkeypatch.setattr(Client, "send", lambda _, request: request.parse(answer))
-    assert "is_shadow is neither true nor false" in run("release sign fleet-1").err
+    ran = run("release sign fleet-1")
+    assert (ran.code != 0, "is_shadow" in ran.err) == (True, True)
 
 
 def test_an_error_prints_none_of_the_clouds_control_characters(client, run, monkeypatch):
@@ -205,4 +209,5 @@ def test_a_login_with_only_a_company_ca_still_creates_tokens(run, tmp_path, monk
 
 def test_a_task_named_after_a_module_of_python_is_refused_before_it_is_signed(run, tmp_path):
     (file := tmp_path / "wave.py").write_text("A = 1")
-    assert "Python's module wave" in run(f"job create other --task {file}:A").err
+    ran = run(f"job create other --task {file}:A")
+    assert (ran.code, "module wave" in ran.err) == (TaskError.exit_code, True)

@@ -71,8 +71,9 @@ def test_a_tpm_with_an_owners_password_needs_a_persistent_parent(tpm, tmp_path):
 
 
 def test_a_copied_key_does_not_sign_with_another_tpm(key_file):
-    with tpm_in_use(), pytest.raises(TpmError, match="does not belong to this TPM"):
+    with tpm_in_use(), pytest.raises(TpmError) as raised:
         sign(key_file, b"")
+    assert raised.value.is_key_lost
     assert_signs(key_file)
 
 

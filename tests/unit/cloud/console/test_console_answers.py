@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from dataclasses import asdict
 
 import pytest
@@ -230,7 +231,7 @@ def test_a_versions_page_says_that_a_change_of_code_left_it_without_metrics(benc
     folder = bench.plane.jobs_directory / "fleet"
     note_version(folder, 5)
     note_text(folder, CODES_NOTE, json.dumps([{"first_version": 5, "code": {"number": 1}}]))
-    assert "since the code changed" in visit(bench, versions.ONE, name="fleet", version="5")
+    assert re.search("not evaluated.* code", visit(bench, versions.ONE, name="fleet", version="5"))
 
 
 def test_the_months_traffic_outlasts_a_change_of_job_but_not_the_month(bench):

@@ -199,7 +199,7 @@ def test_a_failed_jobs_reason_is_shown_whole_although_it_has_brackets() -> None:
     said, _ = jobs.status(
         parse(JobShown, {"state": "failed", "waiting_for": {"code": "job_failed", "text": text}})
     )
-    assert said == "The job failed: shape (3, 4) does not fit."
+    assert text.partition(": ")[2] in said
 
 
 @pytest.mark.parametrize(

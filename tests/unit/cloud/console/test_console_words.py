@@ -83,11 +83,12 @@ def test_why_nodes_do_not_train_is_said_of_one_and_of_many() -> None:
         "by_doing": {"offline": 1, "resting": 2, "training": 5},
         "by_state": {"active": 8, "pending": 1},
     }
-    assert [(num, text) for num, text, _ in overview.reasons(parse(Fleet, counts))] == [
-        (2, "are idle: their job is not running"),
-        (1, "is offline"),
-        (1, "is awaiting approval"),
-    ]
+    found = overview.reasons(parse(Fleet, counts))
+    assert [(num, text.split()[0]) for num, text, _ in found] == [(2, "are"), (1, "is"), (1, "is")]
+    assert all(
+        part in address
+        for part, (*_, address) in zip(("resting", "offline", "claims"), found, strict=True)
+    )
 
 
 def test_a_difference_names_each_field_that_changed_however_deep() -> None:

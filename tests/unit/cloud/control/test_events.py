@@ -29,9 +29,9 @@ def test_who_was_there_when_we_came_is_no_news_and_who_comes_later_is(fleet: Fle
     fleet.settle()
     fleet.say("car-1", doing="training")
     fleet.say("car-2", doing="loading", waiting_for="the trainer")
-    assert fleet.told() == [
-        ("online", "job fleet, cell cloud, bandwidth class t2; waiting for the trainer"),
-    ]
+    ((kind, text),) = fleet.told()
+    assert kind == "online"
+    assert all(value in text for value in ("fleet", "cloud", "t2", "the trainer"))
 
 
 @pytest.mark.parametrize(

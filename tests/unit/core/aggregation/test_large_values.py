@@ -1,5 +1,6 @@
 """Values beyond 1,024: the limit follows the fleet, sums stay exact, and outliers are refused."""
 
+import re
 from dataclasses import replace
 
 import numpy as np
@@ -86,7 +87,7 @@ def test_a_refusal_names_the_tensor_with_the_largest_value():
     cloud = new_machine(layout, Checkpoint(0, *layout.flatten(tensors)), SAP, WeightPolicy(), "")
     update = make_update("a", 1, -5000 * np.eye(SIZE, dtype=np.float32)[-1])
     verdict = cloud.handle(replace(update, layout=layout.digest), 0.0).verdict
-    assert verdict.detail.startswith("a delta of 5000 in tensor 'norm.running_var' is over 1024")
+    assert re.search(r"5000.*'norm\.running_var'.*1024", verdict.detail)
 
 
 @pytest.mark.parametrize("wrap", [lambda updates, _: updates[0], as_partial, as_bundle])

@@ -253,7 +253,7 @@ def test_options_keep_their_meaning(options, steps):
 
 
 def test_a_synchronous_policy_refuses_turns():
-    with pytest.raises(ValidationError, match="waits for every node"):
+    with pytest.raises(ValidationError, match="fedavg"):
         JobOptions(policy="fedavg", pacing="adaptive")
 
 

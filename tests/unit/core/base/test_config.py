@@ -72,7 +72,7 @@ def test_a_working_directory_that_the_user_may_not_enter_has_no_file(tmp_path: P
 
 
 def test_a_named_file_that_is_missing_is_an_error() -> None:
-    with pytest.raises(SettingsError, match=r"cannot read the settings file missing\.toml"):
+    with pytest.raises(SettingsError, match=r"missing\.toml"):
         config.load(PartSettings, {}, Path("missing.toml"))
 
 

@@ -1,5 +1,6 @@
 """The gain of one model over another, and what counts as drift."""
 
+import re
 from dataclasses import replace
 from math import nan
 
@@ -86,9 +87,10 @@ def test_a_percentage_names_its_statistic_and_counts_the_harmed(new, verdict, ba
 def test_the_clouds_gain_in_a_score_is_of_its_distance_and_counts_no_vehicles():
     new, old = (results(value, name="accuracy", request=0) for value in (91, 90))
     text = verdict_text("accuracy", gain_over(Headline("accuracy", "max"), new, old), "it")
-    assert text == "is 10% better than it in the distance of accuracy from 100, on the same data"
+    assert re.findall(r"\d+%?", text) == ["10%", "100"]
+    assert "vehicle" not in text
 
 
 def test_a_gain_that_was_stored_without_counts_claims_none():
     gain = TypeAdapter(Gain).validate_json('{"share": 0.1, "nodes": 3, "is_of_one_node": false}')
-    assert verdict_text("mae", gain, "it").endswith("in mae, on the same data of 3 vehicles")
+    assert re.findall(r"\d+%?", verdict_text("mae", gain, "it")) == ["10%", "3"]

@@ -140,6 +140,6 @@ def test_a_group_without_positives_is_not_shown_to_be_as_good_as_before():
 def test_a_car_without_events_is_not_counted_as_unharmed(kind):
     sides = (fleet(kind, each, 3) for each in (DEAF, GOOD))
     gain = gain_over(SCORE, *({n: replace(r, request=1) for n, r in s.items()} for s in sides))
-    assert verdict_text(kind, gain, "it").endswith(
-        f"{kind} from 1, pooled over 10 vehicles (worse on 3 of 3 with a score of their own)"
-    )
+    assert (gain.perfect, gain.method, gain.nodes) == (1, "pooled", 10)
+    assert (gain.num_worse, gain.num_ranked) == (3, 3)
+    assert "3 of 3" in verdict_text(kind, gain, "it")

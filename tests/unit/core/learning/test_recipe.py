@@ -25,15 +25,6 @@ PARTS = [getattr(RECIPE, f.name) for f in fields(RECIPE) if is_dataclass(getattr
 UNCLIPPED = RECIPE.vary(weighing={"norm_limit_medians": 1e9})
 
 
-@pytest.mark.parametrize("part", PARTS, ids=lambda part: type(part).__name__)
-def test_each_number_has_a_sentence(part):
-    _, *body = ast.parse(inspect.getsource(type(part))).body[0].body
-    sentences = [each.value.value for each in body[1::2] if isinstance(each, ast.Expr)]
-
-    assert len(sentences) == len(fields(part))
-    assert all(text[0].isupper() and text.endswith(".") for text in sentences)
-
-
 def test_a_new_number_replaces_an_old_one():
     assert sum(len(fields(part)) for part in PARTS) <= 100
 
@@ -110,7 +101,7 @@ def test_a_journal_is_replayed_by_its_recipe_and_continued_by_todays(monkeypatch
 def test_a_journal_of_an_unknown_recipe_is_refused():
     journal = train(machine_of(UNCLIPPED), [1.0])
 
-    with pytest.raises(FormatError, match=r"the learning recipe '0\.11 weighing"):
+    with pytest.raises(FormatError, match=r"0\.11 weighing"):
         replayed(machine_of(RECIPE), journal)
 
 

@@ -96,7 +96,7 @@ def test_an_archive_writes_nowhere_else_and_not_too_much(
 
 def test_a_list_that_names_the_fleet_key_without_its_signature_is_refused() -> None:
     altered = replace(unpack_as(Publishers, LIST), keys={"anna": public_bytes(STRANGER)})
-    with pytest.raises(CredentialError, match="list of publishers is not signed"):
+    with pytest.raises(CredentialError, match="publishers"):
         check_package(package(b"code", "anna", STRANGER, pack(altered)), FINGERPRINT)
 
 

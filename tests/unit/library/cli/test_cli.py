@@ -63,7 +63,7 @@ def test_a_wrong_value_names_where_it_came_from(monkeypatch: pytest.MonkeyPatch)
 
 def test_an_unknown_key_suggests_the_one_that_was_meant() -> None:
     Path("hetertrain.toml").write_text("[part]\nprot = 1\n")
-    with pytest.raises(SettingsError, match="did you mean port"):
+    with pytest.raises(SettingsError, match=r"prot.*\bport\b"):
         config.load(PartSettings, {}, None)
 
 
@@ -80,7 +80,7 @@ def test_a_table_of_values_comes_from_flag_variable_or_file_alike(
 
 def test_a_key_outside_of_a_table_is_an_error() -> None:
     Path("hetertrain.toml").write_text('job = "x"\n')
-    with pytest.raises(SettingsError, match="must be in a table"):
+    with pytest.raises(SettingsError, match=r"job.*\[part\]"):
         config.load(PartSettings, {}, None)
 
 

@@ -111,7 +111,7 @@ def test_the_older_exporter_never_keeps_one_branch_of_the_user_s_code(exported):
         def forward(self, images):
             return super().forward([x.nan_to_num() if x.isnan().any() else x for x in images])
 
-    with pytest.raises(TaskError, match="depends on the values"):
+    with pytest.raises(TaskError, match=r"torch\.where"):
         exported(Cleaning(prior=0).eval(), ([IMAGE],))
 
 
@@ -195,5 +195,5 @@ def test_ties_do_not_excuse_an_overflow_of_the_file_alone(exported):
     def size(x):
         return x.exp().log1p() if torch.compiler.is_exporting() else nn.functional.softplus(x)
 
-    with pytest.raises(TaskError, match="is infinite where PyTorch is not"):
+    with pytest.raises(TaskError, match="infinite"):
         exported(Centres(size), torch.zeros(2, 3, 32, 32))

@@ -155,7 +155,7 @@ def test_equal_classes_for_generated_inputs_do_not_verify_a_quantised_file(tmp_p
 def test_no_detections_verify_nothing(tmp_path, judged, model):
     detector = wrapped(model, lambda out: out["out"][out["out"] > 100])
     write_graph(detector, tmp_path / GRAPH, X)
-    assert "is empty, or follows from tied scores" in judged(against=detector).doubts[GRAPH]
+    assert "inputs()" in judged(against=detector).doubts[GRAPH]
 
 
 def test_half_precision_is_in_doubt_unless_the_model_has_it(tmp_path, judged, model):
@@ -185,7 +185,7 @@ def test_a_model_in_another_format_is_in_doubt(tmp_path, judged, model, name):
     write_graph(model, tmp_path / GRAPH, X)
     (tmp_path / name).write_bytes(b"converted")
     verdict = judged()
-    assert (verdict.doubts, verdict.runtime) == ({name: "the cloud cannot run this format"}, "")
+    assert (list(verdict.doubts), verdict.runtime) == ([name], "")
 
 
 def test_a_graph_s_external_weights_are_no_other_model(tmp_path, judged, model):

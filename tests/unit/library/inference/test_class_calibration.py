@@ -104,7 +104,8 @@ def test_truths_that_come_only_for_mistakes_are_not_believed():
     drive(
         calibration := ClassCalibration("a", None), *meet(SKEWED), lambda true, shown: true != shown
     )
-    assert "only for its mistakes" in calibration.correction.reason
+    assert not calibration.correction.is_applied
+    assert "mistakes" in calibration.correction.reason
 
 
 def test_a_class_that_the_car_never_met_stays_reachable_and_recovers():

@@ -59,7 +59,7 @@ def test_a_runner_holds_back_other_classes_and_what_cannot_take_its_inputs(car):
 
 def test_a_release_without_the_named_output_waits(car):
     car.predict(5, output="other")
-    assert car.offer(5).why.endswith("it lacks the output other")
+    assert "output other" in car.offer(5).why
 
 
 def test_an_application_that_shapes_its_inputs_blocks_nothing(car):

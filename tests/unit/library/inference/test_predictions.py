@@ -207,9 +207,7 @@ def test_a_graph_that_cannot_be_loaded_names_both_runtimes(app):
     app.order(made[1])
     app.look()
     reason = until(app.predictions(), "model_failed").reason
-    assert (
-        f"by onnxruntime {version('onnxruntime')} (it was verified with onnxruntime 9.1)" in reason
-    )
+    assert all(f"onnxruntime {each}" in reason for each in (version("onnxruntime"), "9.1"))
 
 
 def test_a_release_with_another_input_or_with_none(app):

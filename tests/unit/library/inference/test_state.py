@@ -1,5 +1,6 @@
 """Each of two recurrent models carries its own state, or they are not compared."""
 
+import re
 import signal
 import threading
 
@@ -186,7 +187,7 @@ def test_a_prediction_in_a_slice_or_a_sliding_window_is_noticed(shape):
     for _ in range(12):
         feedback.suspects({"x": window}, {"y": (y := np.float32(np.sin(window.sum())))}, "y")
         window = np.vstack([window[1:], [y, *rng.random(shape[1] - 1)]])
-    assert "the input x has earlier values of the output y" in feedback.advice
+    assert re.search(r"input x\b.*output y\b.*state=", feedback.advice)
 
 
 NOISE = np.random.default_rng(0).normal(size=1500)

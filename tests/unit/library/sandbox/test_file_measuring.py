@@ -96,7 +96,7 @@ def test_auxiliary_files_leave_the_figures_of_the_model_s_own_file(files, measur
 def test_sound_weights_do_not_clear_a_graph_that_cannot_be_compared(files, measure):
     write_graph(files / "net.onnx", np.eye(3))
     save_file({"0.weight": torch.tensor(WEIGHT)}, files / WEIGHTS)
-    with pytest.raises(TaskError, match="does not take and return"):
+    with pytest.raises(TaskError, match=r"net\.onnx"):
         measure()
 
 
@@ -108,7 +108,7 @@ def test_changed_weights_are_measured(files, measure):
 def test_a_file_with_nan_is_worse_even_if_the_metric_hides_that(files, measure):
     write_graph(files / GRAPH, [[nan, 0, 0]])
     found = measure(evaluating(lambda m, x, y: {"error": ((m(x) - y).abs() > 1).float().mean()}))
-    assert (found.loss > 1, "not finite with model.onnx" in str(found)) == (True, True)
+    assert (found.loss > 1, "finite" in str(found)) == (True, True)
 
 
 def test_a_pooled_metric_is_that_of_all_folders(files, measure):

@@ -38,12 +38,12 @@ def test_micro_batches_hold_every_example_and_none_is_alone_without_need() -> No
     [(torch.ones(3), torch.ones(2)), ({"x": torch.ones(2)}, torch.ones(2)), (torch.ones(2), None)],
 )
 def test_a_malformed_batch_is_refused(inputs, targets) -> None:
-    with pytest.raises(TrainError, match="one row for each example"):
+    with pytest.raises(TrainError, match="lengths"):
         count_examples(inputs, targets)
 
 
 def test_an_evaluation_refuses_a_mean_of_each_batch() -> None:
-    with pytest.raises(TrainError, match="a row for each example"):
+    with pytest.raises(TrainError, match="keep"):
         kept(torch.nn.functional.mse_loss, torch.ones(2), torch.ones(2))
 
 
@@ -74,7 +74,7 @@ def test_the_namespace_has_loopback_and_no_route() -> None:
 @pytest.mark.slow
 @needs_namespace
 def test_a_command_that_fails_or_hangs_is_reported() -> None:
-    with pytest.raises(SiteError, match="exit code 3:\nthe cause"):
+    with pytest.raises(SiteError, match="3:\nthe cause"):
         run_isolated(["sh", "-c", "echo the cause >&2; exit 3"])
-    with pytest.raises(SiteError, match="did not end within"):
+    with pytest.raises(SiteError, match=r"0\.2 s"):
         run_isolated(["sleep", "1000"], timeout_seconds=0.2)

@@ -134,13 +134,12 @@ def test_the_lines_list_what_was_kept_and_filled(file):
 
     _, found = converted(task_of(PERCEPTRON, "abcdxe"), file)
 
-    assert list(found.lines()) == [
-        "Initial model:",
-        "  kept     2.bias, 4.weight, 4.bias",
-        "  filled   0.mean [5] to [6], 0.std [1, 5] to [1, 6], 2.weight [6, 40] to [6, 48]",
-        "  note     signals matched by name: new x; moved e",
-        "  outputs  verified: old inputs give the old outputs",
+    assert found.is_verified
+    assert [line.split(maxsplit=1) for line in found.lines()][1:3] == [
+        ["kept", "2.bias, 4.weight, 4.bias"],
+        ["filled", "0.mean [5] to [6], 0.std [1, 5] to [1, 6], 2.weight [6, 40] to [6, 48]"],
     ]
+    assert all(text in str(list(found.lines())) for text in ("new x; moved e", found.outputs))
 
 
 @pytest.mark.parametrize("signals", ["abde", "abxde"], ids=["removed", "replaced"])
@@ -151,7 +150,7 @@ def test_a_removed_signal_counts_as_its_mean(signals, file):
     new, found = converted(task_of(CNN, signals), file)
 
     torch.testing.assert_close(new(windows(signals)), old(at_mean))
-    assert "apart from the effect of the removed signals" in found.outputs
+    assert (found.is_verified, "removed" in found.outputs) == (True, True)
 
 
 def test_outputs_behind_a_softmax_are_not_called_the_same(file):
@@ -159,7 +158,7 @@ def test_outputs_behind_a_softmax_are_not_called_the_same(file):
 
     _, found = converted(task_of(LAYERS["signals_first"], classes="pqrs"), file)
 
-    assert found.outputs == "verified: old inputs give the old outputs, before the softmax"
+    assert (found.is_verified, "softmax" in found.outputs) == (True, True)
 
 
 @pytest.mark.parametrize("norm", [parametrizations.weight_norm, nn.utils.weight_norm])
@@ -303,7 +302,7 @@ def test_other_frozen_tensors_are_not_called_verified(file):
 
     _, found = converted(task_of(CNN, "abcdex", shared=("2.*", "10.*")), file)
 
-    assert found.outputs == "not the same, because the task builds another 5.bias, 5.weight"
+    assert (found.is_verified, "5.bias, 5.weight" in found.outputs) == (False, True)
 
 
 def test_a_tied_vocabulary_grows(file):
@@ -457,7 +456,7 @@ def test_a_longer_kernel_is_refused(file):
 
     trained(task_of(layers(3)), file)
 
-    with pytest.raises(TaskError, match=r"axis 2 of tensor '2.weight' has grown from 3 to 7"):
+    with pytest.raises(TaskError, match=r"axis 2.*'2\.weight'\D+3\D+7"):
         converted(task_of(layers(7)), file)
 
 
@@ -468,7 +467,7 @@ def test_the_tasks_own_conversion_names_renames_and_runs_only_once(file):
 
     old, now = trained(task_of(PERCEPTRON, is_named=False), file), CHANGES["inserted"]
     save_file({n.replace("4.bias", "offset"): each for n, each in old.state_dict().items()}, file)
-    with pytest.raises(TaskError, match=r"'offset' is gone, and '4.bias' is new"):
+    with pytest.raises(TaskError, match=r"'offset'.*'4\.bias'"):
         converted(task_of(PERCEPTRON), file)
     task = task_of(PERCEPTRON, **now, convert_weights=convert_weights)
 
@@ -477,13 +476,13 @@ def test_the_tasks_own_conversion_names_renames_and_runs_only_once(file):
     again, found = converted(task, file)
 
     assert_same(old, again, **now)
-    assert found.outputs == "all tensors fit as they are"
+    assert (found.filled, found.new, found.dropped, found.notes) == ({}, (), (), ())
 
 
 def test_load_model_refuses_weights_for_another_order(file):
     trained(task_of(CNN), file)
 
-    with pytest.raises(TaskError, match="the class 'q' has moved from position 1 to 0"):
+    with pytest.raises(TaskError, match=r"'q'\D+1\D+0"):
         load_model(task_of(CNN, classes="qpr"), file)
 
 

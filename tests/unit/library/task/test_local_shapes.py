@@ -98,7 +98,7 @@ def test_a_tensor_outside_local_must_have_the_jobs_shape(tmp_path, shared, monke
     monkeypatch.setattr(Sensors, "local", ("shift", "order"))
     monkeypatch.setattr(Sensors, "shared", shared)
 
-    with pytest.raises(TaskError, match=r"'offsets' has shape \(3,\) here, and \(1,\)"):
+    with pytest.raises(TaskError, match=r"'offsets'.*\(3,\).*\(1,\)"):
         FleetTask(f"{__name__}:Sensors", {}, 0, {}).trainer(node_with(3, tmp_path))
 
 
@@ -133,7 +133,7 @@ def test_only_a_tensor_that_new_data_resizes_begins_again(tmp_path, restarts, be
 
 def test_parameters_may_not_resize_a_nodes_tensors(tmp_path):
     """A trainer starts with the defaults, so each restart would lose what it has learnt."""
-    with pytest.raises(TaskError, match="may not depend on parameters"):
+    with pytest.raises(TaskError, match="'local'"):
         started(3, tmp_path).with_parameters('{"spare": 1}')
 
 

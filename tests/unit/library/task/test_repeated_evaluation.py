@@ -14,7 +14,7 @@ from hetertrain import Node, Task
 from hetertrain._task import evaluate
 from hetertrain_vehicle.dry_run import task_steps
 from hetertrain_vehicle.trainer.trainer import Trainer
-from tests.support.tasks.inspected import warnings_of
+from tests.support.tasks.inspected import findings_of, warnings_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:Metric `Spearman")
 
@@ -138,8 +138,8 @@ def test_the_dry_run_names_a_metric_that_remembers_other_weights(combine):
             seen.append(self.loss(model, X).item())
             return {"mse": seen[-1], "second": combine(seen)}
 
-    (warning,) = warnings_of(Remembering())
-    assert "depends on earlier evaluations: for the same weights, second went from" in warning
+    (finding,) = findings_of(Remembering())
+    assert (finding.code, "second" in finding.text) == ("evaluation_remembers", True)
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -198,8 +198,8 @@ def test_averaged_weights_that_are_swapped_in_are_noticed_despite_batch_norm():
             model.load_state_dict(self.average, strict=False)
             return super().evaluate(model, node)
 
-    (warning,) = warnings_of(Swapping())
-    assert "returns the same mse" in warning
+    (finding,) = findings_of(Swapping())
+    assert (finding.code, "mse" in finding.text) == ("evaluation_ignores_model", True)
 
 
 @pytest.mark.parametrize(

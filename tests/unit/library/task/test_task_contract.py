@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 
 import numpy as np
 import pytest
@@ -267,9 +268,9 @@ def test_tensors_in_another_order_are_named_with_their_places():
     tensors = {name: np.zeros(1, np.float32) for name in "ab"}
     job, own = (ParameterLayout.of({n: tensors[n] for n in names}, "ab") for names in ("ab", "ba"))
     found = ModelDescription(job).mismatch(own, adapts=False)
-    assert found == "tensor 'b' comes before 'a' here, and after it in the job"
+    assert re.search("'b'.*before 'a'", found)
     tied = ParameterLayout.of(tensors, "ab", tied={"b": "a"})
-    assert "tied to 'a' here, and not tied" in ModelDescription(job).mismatch(tied, adapts=False)
+    assert "tied to 'a'" in ModelDescription(job).mismatch(tied, adapts=False)
 
 
 def test_arrays_without_names_are_asked_for_names(tmp_path):

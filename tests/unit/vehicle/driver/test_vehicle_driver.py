@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import resource
 import sqlite3
 from contextlib import closing
@@ -448,7 +449,7 @@ def test_a_mismatch_names_the_pytorch_that_built_the_aggregators_model(tmp_path:
     driver._matched = ModelDescription.from_bytes(served)
     driver.trained(Trained(steps=1, seconds=0.1, differing=("base",)), 2.0)
     driver.report()
-    assert "PyTorch is 2.4.1 here, 2.13.0 in the job" in driver.uplink.state.failure
+    assert re.search(r"2\.4\.1.*2\.13\.0", driver.uplink.state.failure)
 
 
 def test_the_heartbeat_says_whether_the_learning_rate_is_collapsed(tmp_path: Path) -> None:

@@ -21,13 +21,14 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from hetertrain import LightningTask, Task
+from hetertrain_vehicle.dry_run.inspection import rebuilt
 from tests.support.tasks.dry_runs import dry_run
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
 Z = torch.randn(400, 3, generator=torch.Generator().manual_seed(1))
 X, Y = 300 + 20 * Z, Z[:, 0] - Z[:, 1]
-OTHER_MODEL = "a release would not be the model that the vehicle evaluates: "
+OTHER_MODEL = f"{rebuilt.OTHER_MODEL}: "
 
 
 def scaled(x):
@@ -116,7 +117,7 @@ def test_a_data_module_s_hook_is_named(warned):
             return loaders(X)[1]
 
     (text,) = warned(data=Rows)
-    assert "Rows.on_after_batch_transfer changes the model's inputs" in text
+    assert text.startswith(f"{OTHER_MODEL}Rows.on_after_batch_transfer")
 
 
 @dataclass
@@ -160,7 +161,7 @@ def with_hook(warned, x, collate, change):
 @pytest.mark.parametrize("case", CHANGING)
 def test_any_change_of_the_inputs_in_a_hook_is_named(warned, case):
     (text,) = with_hook(warned, *CHANGING[case])
-    assert "on_after_batch_transfer changes the model's inputs" in text
+    assert text.startswith(f"{OTHER_MODEL}Mine.on_after_batch_transfer")
 
 
 @pytest.mark.variations
@@ -284,7 +285,7 @@ def test_a_threshold_in_a_buffer_gets_no_warning(warned, headline):
 
 def test_a_hook_that_fails_at_an_epoch_s_end_is_named_before_any_vehicle_gets_there(warned):
     (text,) = warned(on_train_epoch_end=lambda self: self.logger.log_dir + "/plot.png")
-    assert text.startswith("training fails at the end of an epoch: TypeError")
+    assert re.search("epoch.*TypeError", text)
 
 
 class Annealed(Plain):
@@ -432,7 +433,7 @@ class Averaged(Plain):
 
 def test_an_evaluated_copy_that_forward_does_not_use_is_named(warned):
     (text,) = warned(Averaged)
-    assert "evaluate calls average, but forward and so the ONNX file use net" in text
+    assert re.match(rf"{OTHER_MODEL}.*\baverage\b.*\bnet\b", text)
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from hetertrain import Task, try_task
 from hetertrain._export import GRAPH, WEIGHTS
 from hetertrain_core.base.errors import FindingsError
+from hetertrain_vehicle.dry_run.inspection import files
 from tests.support.tasks.dry_runs import dry_run, findings_of
 from tests.support.tasks.exported.detectors import Listed
 from tests.support.tasks.exported.own_exports import Wrapped, quantise, write_graph
@@ -22,7 +23,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 
 X = 2 * torch.rand(600, 3, 8, 8, generator=torch.Generator().manual_seed(1)) - 1
 Y = X.argmax(1)
-OTHER_FILE = "a release's file may not have the stated metrics: "
+OTHER_FILE = f"{files.OTHER_FILE}: "
 
 
 class Segments(Task):
@@ -182,18 +183,18 @@ def test_the_export_of_the_evaluated_average_gets_no_warning(warned):
 @pytest.mark.parametrize(
     ("write", "why"),
     [
-        (lambda _, path: path.write_bytes(b"\xff"), "onnxruntime cannot load it"),
+        (lambda _, path: path.write_bytes(b"\xff"), "onnxruntime"),
         (
             lambda model, path: write_graph(
                 Wrapped(model, lambda x: x.view(-1, 3, 8, 8)), path, X[:2].flatten(1)
             ),
-            "it fails on inputs of shape",
+            "shape",
         ),
     ],
 )
 def test_a_file_that_cannot_be_compared_is_never_taken_to_be_good(warned, write, why):
     (text,) = warned(exporting(write))
-    assert f"model.onnx cannot be compared with the model on the sample, because {why}" in text
+    assert re.match(f"{OTHER_FILE}{GRAPH}.*{why}", text)
 
 
 def test_a_part_of_the_model_beside_the_whole_gets_no_warning(warned):
@@ -215,7 +216,7 @@ def test_a_subfolder_is_named_before_the_cloud_refuses_it(warned):
         float32(model, folder / GRAPH)
 
     (text,) = warned(exporting(write), node=None)
-    assert "export writes onnx, which is not a plain file" in text
+    assert re.match(rf"{OTHER_FILE}.* onnx\b", text)
 
 
 def test_changed_weights_are_named_with_both_figures(warned):

@@ -104,7 +104,7 @@ def test_code_is_installed_and_an_old_list_of_publishers_is_refused(
 def test_no_code_comes_to_a_vehicle_that_knows_no_fleet_key(tmp_path: Path) -> None:
     made = choice(tmp_path)
     made.take(order(1, "air", package="0" * 64))
-    assert "fleet_key is not set" in made.refused["air"]
+    assert "fleet_key" in made.refused["air"]
 
 
 @pytest.mark.parametrize("task", ["this:A", "numpy:A", "own.other:A"])

@@ -44,5 +44,5 @@ def test_a_link_type_in_capitals_counts_against_its_budget(tmp_path: Path) -> No
 
 def test_a_budget_for_a_misspelt_link_type_is_refused() -> None:
     flags = {"node": "car-1", "megabytes_per_month": {"celular": 1}}
-    with pytest.raises(SettingsError, match="did you mean cellular"):
+    with pytest.raises(SettingsError, match=r"celular.*cellular"):
         config.load(VehicleSettings, flags, None).settings.state()

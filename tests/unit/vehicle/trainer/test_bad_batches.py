@@ -171,7 +171,7 @@ def test_an_iterator_that_dies_is_begun_again_and_the_loss_of_its_rest_is_told(d
 
 
 def test_frequent_bad_batches_fail():
-    with pytest.raises(TrainError, match="too many bad batches, the latest: IndexError"):
+    with pytest.raises(TrainError, match=r"bad batches.*IndexError"):
         trained(Plain([GOOD[0], spoiled(2, RAISES)]), 100)
 
 

@@ -51,7 +51,7 @@ def test_the_dry_run_names_the_head_that_it_has_found_and_the_way_to_turn_the_of
 def test_the_dry_run_says_that_it_has_found_no_loss_to_offset(dry_run):
     (line,) = dry_run("Regression")
 
-    assert "found no classifier's cross-entropy" in line
+    assert ("cross-entropy" in line, "classes)" in line) == (True, False)
 
 
 @pytest.mark.parametrize(

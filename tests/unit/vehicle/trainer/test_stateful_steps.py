@@ -223,7 +223,7 @@ def test_a_private_job_keeps_a_usable_scale():
 
 
 def test_a_trial_names_the_batch_that_a_scaler_would_hide():
-    with pytest.raises(TrainError, match="a gradient is not finite"):
+    with pytest.raises(TrainError, match=r"gradient.*finite"):
         trained(Scaled(data_with([2], FAULTS[3])), 3, Trainer.step_strictly)
 
 

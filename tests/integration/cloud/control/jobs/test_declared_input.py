@@ -203,7 +203,7 @@ def test_an_input_that_no_manifest_can_hold_is_refused_before_training():
         def model(self):
             return torch.nn.Linear(1, 1)
 
-    with pytest.raises(TaskError, match="manifest has room for 4,096"):
+    with pytest.raises(TaskError, match="4,096"):
         Built.of(Wide, {})
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 from math import nan
 
 import pytest
@@ -191,7 +192,7 @@ def test_no_rollback_is_advised_to_a_version_that_was_taken_back_or_fails_too(ro
 def test_the_warning_of_an_untrained_release_names_the_best_version(tmp_path):
     note_version(tmp_path, 10)
     (warning,) = release_doubts(JobHistory(tmp_path), "fleet", 0, best=10)
-    assert warning.endswith("it is the initial model, and the best is version 10")
+    assert re.findall(r"version (\d+)", warning) == ["0", "10"]
 
 
 def test_a_best_version_that_has_beaten_a_recent_one_is_not_called_far_behind(rounds):

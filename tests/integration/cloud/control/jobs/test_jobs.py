@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import tracemalloc
 from dataclasses import replace
@@ -136,7 +137,8 @@ def test_a_job_says_how_many_vehicles_spent_its_budget_on_something_else(bench: 
 
     waiting = client.get("/api/v1/jobs/fleet").json()["waiting_for"]
 
-    assert "1 vehicle has spent the budget mostly on heartbeats" in waiting["text"]
+    assert waiting["code"] == "budget"
+    assert re.search(r"\b1 vehicle .*heartbeats", waiting["text"])
 
 
 def test_a_job_whose_nodes_have_closed_their_links_says_so_and_misses_nobody(
@@ -379,7 +381,7 @@ def test_a_job_says_that_its_vehicles_wait_for_recordings(bench):
 
     text = client.get("/api/v1/jobs/fleet").json()["waiting_for"]["text"]
 
-    assert text.endswith("1 online, 1 waiting for enough recordings")
+    assert re.search(r"\b1 online, 1 .*recordings", text)
 
 
 def test_a_job_without_nodes_counts_no_gateways(bench: Bench) -> None:
@@ -391,4 +393,4 @@ def test_a_job_without_nodes_counts_no_gateways(bench: Bench) -> None:
     say(bench, "depot", role="edge")
     bench.plane.live.on_status(make_status(active=0))
     text = client.get("/api/v1/jobs/fleet").json()["waiting_for"]["text"]
-    assert text == "no node works on the job: 2 eligible, 0 online"
+    assert re.findall(r"\d+ \w+", text) == ["2 eligible", "0 online"]

@@ -1,5 +1,6 @@
 """A job's ``[record]`` in the control plane: its way to vehicles, and what they say of it."""
 
+import re
 from argparse import Namespace
 from contextlib import closing
 from types import SimpleNamespace
@@ -134,9 +135,7 @@ def test_a_nodes_diagnosis_names_the_recordings_that_it_waits_for(bench):
         recording={"fleet": "disk_full"},
     )
     case = NodeCase(SimpleNamespace(name="car"), [], bench.plane.live, bench.plane.now())
-    assert CHECKS["eligible"][1](case).detail.endswith(
-        "enough recordings: the disk is full or failing"
-    )
+    assert re.search("recordings.*disk", CHECKS["eligible"][1](case).detail)
 
 
 def status_of(client, capsys):

@@ -1,5 +1,6 @@
 """How the leader splits the fleet between jobs, and what operators and aggregators learn of it."""
 
+import re
 from collections import Counter
 from types import SimpleNamespace
 
@@ -199,7 +200,7 @@ def test_a_job_whose_share_is_parked_does_not_blame_the_other_job(fleet):
 
 def test_a_start_warns_of_a_quorum_that_exceeds_the_jobs_share(fleet):
     (warning,) = fleet.start("b", evaluate_on_nodes=True, evaluation_nodes=3)["warnings"]
-    assert warning.startswith("evaluation_nodes is 3, but the job's share of the fleet is 2")
+    assert re.match(r"evaluation_nodes\D+3\D+2\b", warning)
 
 
 def test_a_vehicle_behind_a_roadside_gateways_own_broker_stays_with_its_job(fleet):

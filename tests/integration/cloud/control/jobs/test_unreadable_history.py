@@ -65,9 +65,11 @@ def test_no_answer_makes_the_job_look_untrained(client, run):
 @pytest.mark.usefixtures("unreadable")
 def test_the_console_names_the_cause_and_shows_no_empty_chart(bench):
     text = visit(bench, job.SCREEN, name="fleet")
-    assert ("Its history is unreadable" in text, "No measurement yet" in text) == (True, False)
+    assert ("unreadable" in text, "No measurement" in text) == (True, False)
 
 
 def test_the_full_disk_of_a_postgresql_server_is_named():
     error = OperationalError("INSERT", None, psycopg.errors.DiskFull("could not extend file"))
-    assert "the disk of the PostgreSQL server is full" in store_unavailable(error).detail
+    refusal = store_unavailable(error)
+    assert refusal.status == 503
+    assert all(name in refusal.detail for name in ("PostgreSQL", "disk"))

@@ -123,8 +123,9 @@ def test_two_replicas_cannot_both_spend_the_reserve(fleet):
     with fleet.plane.database.read() as transaction:
         stale = drafting.EvaluatedJob.of(fleet.plane.stores, transaction.get(Job, JOB))
     fleet.run(1)
-    with pytest.raises(drafting.ProblemError, match="has just been given an evaluation"):
+    with pytest.raises(drafting.ProblemError) as raised:
         stale.ask(3, drafting.NewEvaluation(), fleet.plane.key_holders, "other")
+    assert raised.value.problem == "no_reserve"
 
 
 @pytest.mark.slow

@@ -252,7 +252,7 @@ def test_metrics_that_nobody_has_measured_are_not_signed(
 def test_a_sample_that_goes_unused_is_named(run, monkeypatch, tmp_path):
     claim(monkeypatch, unverified=None)
     ran = run(f"release create fleet --sample {tmp_path}")
-    assert (ran.code, "--sample is not used, because the cloud says" in ran.err) == (0, True)
+    assert (ran.code, "warning: --sample" in ran.err) == (0, True)
 
 
 @pytest.mark.slow

@@ -61,4 +61,4 @@ def test_a_token_with_either_scope_rolls_back(bench, role, scope):
 
 def test_an_operators_token_without_the_scope_is_told_to_log_in_again(bench):
     client = with_scopes(bench, "operator", ROLES["operator"] - {"releases:rollback"})
-    assert "Run hetertrain login again" in client.post(ROLLBACK, json=WHY).json()["detail"]
+    assert "hetertrain login" in client.post(ROLLBACK, json=WHY).json()["detail"]

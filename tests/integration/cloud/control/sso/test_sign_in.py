@@ -95,15 +95,17 @@ def test_a_provider_without_a_signing_key_is_told_to_choose_one(company, provide
 
 def test_no_scope_is_advised_that_the_provider_lacks(company, provider):
     provider.configure(refresh="never")
-    assert "allow the grant refresh_token and the scope" in refusal(company.attempt("kim"))
+    assert "offline_access" in refusal(company.attempt("kim"))
     metadata = metadata_of(provider) | {"scopes_supported": ["openid", "groups"]}
     provider.behave(**answers(DISCOVERY_PATH, 200, metadata))
-    assert "such as Google, is not supported" in refusal(company.attempt("kim"))
+    said = refusal(company.attempt("kim"))
+    assert ("refresh_token" in said, "offline_access" in said) == (True, False)
 
 
 def test_google_is_named_as_unsupported(provider):
-    with pytest.raises(ProblemError, match="Google is not supported"):
+    with pytest.raises(ProblemError, match="Google") as raised:
         check_metadata(metadata_of(provider) | {"issuer": "https://accounts.google.com"})
+    assert raised.value.problem == "sso_refused"
 
 
 def test_a_wrong_configuration_is_named(company, provider):

@@ -161,7 +161,7 @@ def test_only_closed_devices_that_cuda_needs_are_named(board, monkeypatch) -> No
     board.write("lib/torch.py", "raise RuntimeError('No CUDA GPUs are available')")
     monkeypatch.setattr(os, "access", lambda path, _: Path(path).name not in ("renderD128", "prof"))
     advice = board.finding("gpu").advice
-    assert f"cannot open {board.root}/dev/dri/renderD128: add it to the groups" in advice
+    assert (f"{board.root}/dev/dri/renderD128" in advice, "prof" in advice) == (True, False)
 
 
 @pytest.mark.parametrize(

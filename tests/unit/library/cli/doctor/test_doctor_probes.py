@@ -88,7 +88,7 @@ def test_an_incomplete_task_is_a_typed_error_that_names_the_methods(
 ) -> None:
     (tmp_path / "half_a_task.py").write_text(HALF)
     monkeypatch.syspath_prepend(tmp_path)
-    with pytest.raises(TaskError, match=r"Half is incomplete: implement .*examples"):
+    with pytest.raises(TaskError, match=r"Half.*examples"):
         from_task(f"half_a_task:{name}", 0, print)
 
 
@@ -172,13 +172,14 @@ def test_an_older_kernel_fails_until_it_is_accepted(
 @needs_sandbox
 def test_a_key_in_a_system_folder_is_refused(tmp_path: Path) -> None:
     found = finding("sandbox", tmp_path, tls_key_file="/usr/local/etc/node.key")
-    assert "which tasks may read" in found.found
+    assert (found.status, "/usr/local/etc/node.key" in found.found) == (CheckStatus.FAILED, True)
 
 
 @pytest.mark.slow
 @needs_sandbox
 def test_a_device_takes_a_real_step_in_the_sandbox(tmp_path: Path) -> None:
-    assert finding("gpu", tmp_path, trainer_device="cpu:0").found == "cpu:0 trains in the sandbox"
+    found = finding("gpu", tmp_path, trainer_device="cpu:0")
+    assert (found.status, found.found.split()[0]) == (CheckStatus.OK, "cpu:0")
 
 
 @needs_sandbox

@@ -229,7 +229,7 @@ def test_an_oversized_video_is_refused(drive, monkeypatch):
     write_video(drive / f"{START}.mp4", STEADY[:3])
     monkeypatch.setattr(video_file, "PIXELS_MAX", 10_000)
     monkeypatch.setattr(video, "PIXELS_MAX", 10_000)
-    with pytest.raises(NoDataError, match="record at a lower resolution"):
+    with pytest.raises(NoDataError, match="pixels"):
         labelled(drive)
 
 

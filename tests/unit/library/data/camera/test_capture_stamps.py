@@ -1,5 +1,7 @@
 """MCAP images and signals have their capture time where it is plausible, by one rule."""
 
+import re
+
 import numpy as np
 import pytest
 
@@ -64,7 +66,7 @@ def test_some_bad_stamps_spoil_no_time(tmp_path, logged, bad, error_seconds):
 @pytest.mark.parametrize("delay", [-0.3, 1.5, NUMBERS / 30], ids=["ahead", "behind", "drifting"])
 def test_a_lasting_delay_gets_a_warning(tmp_path, delay):
     _, (warning,) = times_and_warnings(bag(tmp_path, TAKEN + np.int64(delay * SECOND), TAKEN))
-    assert "Unless that is latency" in warning
+    assert re.search(r"\d\.\d s .*clocks", warning)
 
 
 def test_stamps_follow_a_recorder_whose_clock_is_set_back(tmp_path):

@@ -101,7 +101,7 @@ def test_a_wrong_offset_that_leaves_some_overlap_gets_a_warning(drive):
 def test_a_counter_is_not_taken_for_milliseconds(drive, digits):
     for number in range(10):
         (drive / f"20260921_141320_{number:0{digits}}.jpg").write_bytes(jpeg(0))
-    with pytest.raises(NoDataError, match="gives the same time"):
+    with pytest.raises(NoDataError, match="milliseconds"):
         labelled(drive)
 
 

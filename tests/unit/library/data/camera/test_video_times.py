@@ -99,7 +99,7 @@ def test_another_number_of_times_is_refused_with_both_numbers(path, count):
 @pytest.mark.parametrize("times", [TRUE // 1, TRUE.astype("f4"), TRUE[np.arange(40) ^ 1]])
 @pytest.mark.parametrize("kind", ["jpeg.avi"])
 def test_times_that_are_coarse_or_out_of_order_are_refused(path, times):
-    with pytest.raises(NoDataError, match="repeat or go back"):
+    with pytest.raises(NoDataError, match="float64"):
         timed(path, times)
 
 
@@ -118,14 +118,14 @@ def test_an_unfinished_list_of_times_costs_only_its_video(path, content, load):
     frames = read_frames(
         path.parent, size=SIZE, time_of=lambda each: load(times) if each == cut_short else TRUE
     )
-    assert (len(frames), "cannot read its times" in str(frames.skipped)) == (40, True)
+    assert (len(frames), "time_of" in str(frames.skipped)) == (40, True)
 
 
 @pytest.mark.parametrize("time", [None, START])
 @pytest.mark.parametrize("kind", ["plain.h264", "jpeg.mjpeg"])
 def test_a_raw_stream_gets_no_guessed_rate(path, time):
     path.with_name("preview.png").touch()
-    with pytest.raises(NoDataError, match="array with the time of each frame"):
+    with pytest.raises(NoDataError, match=r"time_of.*array"):
         read_frames(path.parent, size=SIZE, time_of=lambda each: time if each == path else None)
 
 

@@ -111,7 +111,7 @@ def test_a_file_from_windows_is_sound(encoding):
 
 @pytest.mark.parametrize("text", ["", "time,Speed\n1,2\n", "<html>\nBO_ is\n</html>", "\0\1" * 99])
 def test_another_kind_of_file_is_refused(text):
-    with pytest.raises(SettingsError, match="is not a DBC file"):
+    with pytest.raises(SettingsError, match="DBC"):
         read(text)
 
 

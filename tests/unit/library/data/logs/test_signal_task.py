@@ -81,7 +81,7 @@ def test_errors_pair_each_window_with_its_own_truth(node, form):
 
 
 def test_an_output_with_several_values_for_a_window_is_refused(node):
-    with pytest.raises(TaskError, match=r"one value for each window.*\[28, 4\]"):
+    with pytest.raises(TaskError, match=r"\[28, 4\]"):
         Forecast().loss(nn.Flatten(), next(iter(Forecast().train_batches(node))))
 
 

@@ -127,7 +127,7 @@ def test_units_are_converted_if_they_are_named_and_else_must_agree(tmp_path):
 
 def test_an_unknown_signal_gets_a_suggestion(tmp_path):
     write(tmp_path / "a.csv", range(3))
-    with pytest.raises(SignalError, match="no signal 'sped': did you mean Speed"):
+    with pytest.raises(SignalError, match=r"'sped'.*Speed"):
         read(tmp_path, signals=["sped"])
 
 

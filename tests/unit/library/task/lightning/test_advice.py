@@ -1,5 +1,6 @@
 """Whatever keeps a Lightning module from training is named, together with its remedy."""
 
+import re
 import subprocess
 import sys
 from itertools import repeat
@@ -158,4 +159,4 @@ def test_without_lightning_only_a_subclass_fails_and_names_the_extra():
     done = subprocess.run(
         [sys.executable, "-c", WITHOUT_LIGHTNING], capture_output=True, text=True, check=False
     )
-    assert "TaskError: LightningTask needs the extra 'lightning'" in done.stderr
+    assert re.search("TaskError: .*'lightning'", done.stderr)

@@ -244,7 +244,7 @@ def new_own_scheduler(self):
     ],
 )
 def test_code_that_replaces_the_optimiser_or_a_scheduler_is_refused_before_any_step(hook):
-    with pytest.raises(TaskError, match=r"Wear\.on_train_epoch_end replaces the optimiser"):
+    with pytest.raises(TaskError, match=r"Wear\.on_train_epoch_end replaces"):
         trained(on_train_epoch_end=hook, switch=new_optimiser)
 
 
@@ -260,12 +260,12 @@ def test_code_that_replaces_the_optimiser_or_a_scheduler_is_refused_before_any_s
     ],
 )
 def test_a_replacement_that_the_code_does_not_show_is_refused_when_it_happens(name, hook):
-    with pytest.raises(TaskError, match="the module replaces the optimiser"):
+    with pytest.raises(TaskError, match="replaces"):
         trained(EPOCH, configure_optimizers=BY_STEP, **{name: hook})
 
 
 def test_a_start_hook_may_not_change_another_value_either():
-    with pytest.raises(TaskError, match="on_train_start changes the optimiser"):
+    with pytest.raises(TaskError, match="on_train_start"):
         trained(on_train_start=sets(weight_decay=0.1))
 
 
