@@ -112,8 +112,11 @@ def assert_alike(path, options):
     for default in (None, -1.0):
         for name in table.names:
             cells = [outcome(row.number, name, default) for row in rows]
-            is_sound = table.has_numbers(name, default)
-            assert is_sound.tolist() == [isinstance(each, float) for each in cells]
+            is_sound = np.array([isinstance(each, float) for each in cells], bool)
+            if isinstance(found := outcome(table.has_numbers, name, default), str):
+                assert not is_sound.all()
+            else:
+                assert found.tolist() == is_sound.tolist()
             numbers = table[is_sound].numbers(name, default).tolist()
             assert repr(numbers) == repr([each for each in cells if isinstance(each, float)])
             for row in np.flatnonzero(~is_sound)[-3:]:

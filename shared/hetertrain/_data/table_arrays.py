@@ -1,6 +1,9 @@
 """``hetertrain.read_columns``: the columns of a CSV or Parquet file as arrays, for tasks."""
 
 import math
+import re
+import warnings
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -15,7 +18,8 @@ from hetertrain._data.csv_file import CsvFile
 from hetertrain._data.csv_file.cells import Mark
 from hetertrain._data.csv_file.column import CodedCells, Floats, Positions, TextColumn
 from hetertrain._data.csv_file.survey import Choice, ColumnSurvey
-from hetertrain._data.logs.split import is_held_out
+from hetertrain._data.logs.split import falls_in_share, standard_key
+from hetertrain._data.notations import is_frequent, notation_fault
 from hetertrain._data.parquet_file import (
     StoredNumbers,
     TypedColumn,
@@ -39,6 +43,8 @@ _SPLITS_MAX = 8
 _PARSED_CELLS_MAX = 12_000_000
 """pyarrow parses every column. With more cells, ``iter_data_columns`` keeps the text instead, which
 takes less memory, and parses only the wanted ones."""
+_GROUPED = re.compile(r"\s*[1-9]\d{0,2}(?:[.,' \xa0\u202f]\d{3}){1,2}(?:[.,]0+)?\s*")
+"""A key that may be a number with thousands, which only its column can tell."""
 
 Names = str | Iterable[str]
 Default = float | Mapping[str, float] | None
@@ -168,19 +174,40 @@ class Table:
     def has_numbers(
         self, names: str | Iterable[str], default: float | Mapping[str, float] | None = None
     ) -> NDArray[np.bool_]:
-        """Tell for each row whether ``numbers`` accepts its cells.
+        """Tell for each row whether ``numbers`` accepts its cells, to leave out damaged rows.
 
         Args:
             names: as in ``numbers``.
             default: as in ``numbers``.
 
         Returns:
-            A mask of the shape ``(rows,)``.
+            A mask of the shape ``(rows,)``, which is False for a missing or damaged cell.
+
+        Raises:
+            TableError: cells fail because of how their column is written, as ``980 kg``, ``45%``
+                or an ambiguous ``1.250`` do. Leaving their rows out would bias the rest.
         """
         is_sound = np.ones(len(self), bool)
         for name, value in _with_defaults(names, default):
-            is_sound &= ~self._column(name, value)[1]
+            if (is_bad := self._column(name, value)[1]).any():
+                self._check_damage(name)
+            is_sound &= ~is_bad
         return is_sound
+
+    def _check_damage(self, name: str) -> None:
+        """Make sure that the filled cells without a number may be left out."""
+        values, cells = numbers_and_failures(self, name)
+        rows, path = np.flatnonzero(np.isinf(values)), self._source.columns.path
+        fault = notation_fault(failed := Counter(cells), len(self))
+        if not fault and len(failed) > 1 and len(cells) > 2 and not np.isfinite(values).any():
+            fault = cells[0], "holds text, not numbers: read it with texts"
+        if fault:
+            line = self._of_rows(np.asarray(self._source.lines))[rows[cells.index(fault[0])]]
+            raise TableError(f"{path}, line {line}: {name!r} {fault[1]}")
+        # A word may stand for a missing value, as ERR does, or for a value, as the gear N does.
+        if is_frequent(len(cells), len(self)):
+            text = f"{path}: {len(cells):,} cells of {name!r} hold words instead of numbers"
+            warnings.warn(text, stacklevel=3)
 
     def texts(self, name: str) -> NDArray[Any]:
         """Return a column's cells as text.
@@ -199,8 +226,10 @@ class Table:
     def is_held_out(self, name: str, share: float = 0.2) -> NDArray[np.bool_]:
         """Tell for each row whether its trip, day or other group is held out from training.
 
+        A key's value decides, so ``7`` and ``7.0`` have the same side in CSV and in Parquet.
+
         Args:
-            name: the column whose ``texts`` are the keys for ``hetertrain.is_held_out``.
+            name: the column with the keys for ``hetertrain.is_held_out``.
             share: the approximate fraction of all keys to hold out.
 
         Returns:
@@ -247,6 +276,16 @@ class Table:
 
     def __repr__(self) -> str:
         return f"<Table of {len(self):,} rows: {self._source.columns}>"
+
+
+def numbers_and_failures(table: Table, name: str) -> tuple[Floats, list[str]]:
+    """Return a column's numbers, and the text of each cell that fails, in the order of the rows.
+
+    A missing number is NaN, and one that fails is infinite.
+    """
+    values = table._of_rows(table._source.numbers(table._source.columns.index(name)))
+    is_failed = np.isinf(values)
+    return values, table[is_failed].texts(name).tolist() if is_failed.any() else []
 
 
 def _with_defaults(names: Names, default: Default) -> list[tuple[str, float | None]]:
@@ -348,9 +387,14 @@ class _Source:
                     f"{self.columns.path}: {self.columns.names[index]!r} has more than "
                     f"{KEYS_MAX:,} keys: split by a column of trips or days"
                 )
-            mask = keys.map(partial(is_held_out, share=share), bool)
+            mask = keys.map(lambda cell: falls_in_share(self._key(index, cell), share), bool)
             self._splits = dict([*self._splits.items(), ((index, share), mask)][-_SPLITS_MAX:])
         return mask
+
+    def _key(self, index: int, cell: str) -> str:
+        if not _GROUPED.fullmatch(cell) or isinstance(self._cells[index], TypedColumn):
+            return standard_key(cell)
+        return _text(value) if math.isfinite(value := self._number(index, cell)) else cell.strip()
 
 
 def _text(cell: object) -> str:

@@ -10,6 +10,7 @@ import signal
 import sys
 import time
 from array import array
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stdout, suppress
 from dataclasses import dataclass, field
@@ -21,10 +22,11 @@ from typing import Any
 
 import numpy as np
 
-from hetertrain._data.csv_file.cells import AMBIGUOUS_NUMBER, split_quantity
+from hetertrain._data.csv_file.cells import split_quantity
 from hetertrain._data.logs.files import read_log
+from hetertrain._data.notations import notation_fault
 from hetertrain._data.skipped import Skipped, listening
-from hetertrain._data.table_arrays import Table, iter_data_columns
+from hetertrain._data.table_arrays import Table, iter_data_columns, numbers_and_failures
 from hetertrain._data.tables import Columns
 from hetertrain_core.base.errors import HetertrainError, SignalError, TableError
 from hetertrain_core.base.log_formats import FORMATS, format_of
@@ -56,8 +58,8 @@ class FileNumbers:
 
     columns: dict[str, array[float]] = field(default_factory=dict)
     ambiguous: set[str] = field(default_factory=set)
-    """Columns with a cell such as ``1,234``. They are empty: skipping those cells, or their file,
-    would drop the large values."""
+    """Columns with cells such as ``1,234`` or ``<5``. They are empty: skipping those cells, or
+    their file, would bias the rest."""
     suffixed: set[str] = field(default_factory=set)
     """A table's columns with a cell such as ``13.5 V``, which only the reader of logs converts."""
     num_files: int = 0
@@ -207,7 +209,9 @@ def _read_file(path: Path, names: Sequence[str] | None, dbc: Sequence[Path]) -> 
         if failure is not None:
             raise failure from None
         return table
-    table.columns |= {n: log.columns[n] for n in table.suffixed if log.columns.get(n)}
+    converted = {n: log.columns[n] for n in table.suffixed if log.columns.get(n)}
+    table.columns |= converted
+    table.ambiguous -= converted.keys()
     if failure is None and log.columns.keys() <= table.columns.keys():
         return table
     log.columns |= {name: each for name, each in table.columns.items() if each}
@@ -251,16 +255,14 @@ def _read_table(path: Path, names: Sequence[str] | None) -> FileNumbers:
 
 
 def _add_column(found: FileNumbers, table: Table, name: str) -> None:
-    is_sound, texts = table.has_numbers(name, math.nan), set[str]()
-    if not is_sound.all():
-        table, texts = table[is_sound], set(table[~is_sound].texts(name).tolist())
-    values = table.numbers(name, math.nan)
-    found.columns[name] = array("d", values[~np.isnan(values)].tobytes())
-    found.skipped_cells += len(is_sound) - len(table) if found.columns[name] else 0
-    if any(split_quantity(text)[1] for text in texts):
-        found.suffixed.add(name)
-    if any(AMBIGUOUS_NUMBER.fullmatch(text.strip().lstrip("\N{MINUS SIGN}")) for text in texts):
+    values, failed = numbers_and_failures(table, name)
+    found.columns[name] = array("d", values[np.isfinite(values)].tobytes())
+    if notation_fault(Counter(failed), len(values)):
         found.ambiguous.add(name)
+    else:
+        found.skipped_cells += len(failed) if found.columns[name] else 0
+    if any(split_quantity(text)[1] for text in set(failed)):
+        found.suffixed.add(name)
 
 
 def read_vector(

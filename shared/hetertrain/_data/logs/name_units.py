@@ -20,9 +20,18 @@ _JOINED = r"(?i:(?=(?:k?mph|kph|kmh)$)|(?<=temp)(?=[cf]$))|(?<=[A-Z\d])(?=mV$)"
 _WORD_START = re.compile(
     f"(?:^|(?<={_SEPARATOR})|(?<=[a-z])(?=[A-Z])|(?=[°º℃℉%])|{_JOINED})(?!{_SEPARATOR}|$)"
 )
+_UNCLEAR_START = re.compile(
+    rf"{_WORD_START.pattern}|(?<=\d)(?=[^\W\d_])|(?<=[A-Z])(?=[A-Z][a-z])"
+    r"|(?i:(?=(?:ft?ps|psi|[hk]pa|mbar|deg[cf]|kwh?|rpm|knots|kts|km)$))"
+)
+"""Further places, as in ``Temp1F`` and ``OILPSI``, where only the requested quantity is sought."""
+_END = re.compile(rf"{_SEPARATOR}+|(?<=[^\W\d_])(?=\d)")
+"""The places where a unit may end before the name does, as in ``SpeedMPH1``."""
+_RASTER = re.compile(r"(?<=\d\d)ms(?![a-z\d])")
+"""A signal's period, as in ``speed_10ms``, which is no unit of a speed."""
 _ALSO_WORDS = re.compile(
     r"(?:(?:[a-z1]|mins?|minute|in|atm|volt|amp|bar|ps|hp|pa|cc|lb|k[nt]|m[ilmsgw]|ft|ah|[unw]s"
-    r"|rad|foot|sec|second|hr|hour|[dr]ps|o[cf]|meter|nm)(?:[ _.-]|$))+",
+    r"|rad|foot|sec|second|hr|hour|[dfr]ps|[fl]pm|o[cf]|meter|nm)(?:[ _.-]|$))+",
     re.IGNORECASE,
 )
 """Units that are also words, labels or abbreviations, and sequences of them such as ``l_min``."""
@@ -46,7 +55,7 @@ _WORDS_MAX = 4
 @lru_cache(maxsize=16_384)
 def unit_in_name(name: str) -> str:
     """Return the unit that a name ends in, if that ending can be nothing else."""
-    for _, ending, unit in _endings(name):
+    for _, ending, unit in _endings(name, _WORD_START):
         if unit:
             is_whole = " per " in _words(ending) or not _DENOMINATOR.fullmatch(_words(name))
             return unit if is_whole and not _ALSO_WORDS.fullmatch(ending) else ""
@@ -106,19 +115,18 @@ def _readings(log: Log, name: str, wanted: str) -> tuple[list[str], bool]:
     if gallons := _UNCONVERTED.search(_words(name)):
         return [wanted if _fold(wanted).startswith(gallons[0][:3]) else gallons[0]], False
     similar = units_like(wanted)
-    for end in (len(name), *reversed([gap.start() for gap in _GAP.finditer(name)])):
-        rest = _words(name[end:])
-        for stem, ending, unit in _endings(name[:end]):
+    name = name if "ms" in similar else _RASTER.sub("", name)
+    for end in (len(name), *reversed([gap.start() for gap in _END.finditer(name)])):
+        rest, clear = _words(name[end:]), [each[1] for each in _endings(name[:end], _WORD_START)]
+        for stem, ending, unit in _endings(name[:end], _UNCLEAR_START):
             is_word = bool(_ALSO_WORDS.fullmatch(ending))
             found, is_whole = _meanings(name, ending, standard_unit(unit), similar)
             if found and (not is_word or _QUALIFIER.fullmatch(rest) or name[end] in ")]"):
-                if other := _OTHER_LABELS.get(ending.casefold()):
-                    sibling = re.compile(f"{re.escape(stem)} ({other}) ?{re.escape(rest)}")
-                    if any(sibling.fullmatch(_words(each.name)) for each in log.signals):
-                        return [], False
-                is_doubtful = (
-                    ending.isalpha() and is_word and _DOUBTFUL.fullmatch(_words(name[:end]))
-                )
+                if _is_label(log, stem, ending, rest):
+                    return [], False
+                is_joined = ending not in clear or name[end : end + 1].isdigit()
+                may_mislead = is_joined or _DOUBTFUL.fullmatch(_words(name[:end]))
+                is_doubtful = is_word and ending.isalpha() and may_mislead
                 # The unit in ``time_to_10_km_sign`` belongs to the number.
                 return found, is_whole and not is_doubtful and not (rest and stem[-1:].isdigit())
             if unit and not is_word:
@@ -126,10 +134,18 @@ def _readings(log: Log, name: str, wanted: str) -> tuple[list[str], bool]:
     return [], False
 
 
-def _endings(name: str) -> Iterator[tuple[str, str, str]]:
+def _is_label(log: Log, stem: str, ending: str, rest: str) -> bool:
+    """Tell whether another signal's name has a label in the place of an ending."""
+    if not (other := _OTHER_LABELS.get(ending.casefold())):
+        return False
+    sibling = re.compile(f"{re.escape(stem)} ?({other}) ?{re.escape(rest)}")
+    return any(sibling.fullmatch(_words(each.name)) for each in log.signals)
+
+
+def _endings(name: str, starts: re.Pattern[str]) -> Iterator[tuple[str, str, str]]:
     """Yield a name's first words, the rest, and the unit that the rest spells. Longest is first."""
     name = name.rstrip(_SEPARATORS)
-    for start in [each.start() for each in _WORD_START.finditer(name)][-_WORDS_MAX:]:
+    for start in [each.start() for each in starts.finditer(name)][-_WORDS_MAX:]:
         ending = name[start:]
         if not re.fullmatch(r"[cmk][ _.-](?!s)\w{1,3}", ending):  # In dist_c_m, c is no prefix.
             spellings = (_GAP.sub("/", ending), ending.replace("_", ""), ending, _words(ending))

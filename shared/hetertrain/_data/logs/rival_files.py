@@ -6,9 +6,10 @@ Two files whose values are no copies are *rivals* in these cases:
 - Their paths differ only in words for sensors or places, as ``left`` and ``right``. They also cover
   the same time, or the signal's name says nothing, as ``x`` or ``value``.
 - They are numbered parts such as ``can0`` and ``can1``, and begin and end together.
-- They lie in one folder, and differ in any other words. They begin and end together in drives of
-  different lengths, or show two of three signs: the same first and last dates, a name that says
-  nothing, and unlike values.
+- They lie in one folder, and their names are no vehicles' or drives'. Their values for the same
+  dates are unlike, or merely differ while the files begin and end together.
+- They lie in one folder, have no dates, and differ in words. They begin and end together, and do so
+  in drives of different lengths, or have unlike values under a name that says nothing.
 """
 
 import re
@@ -16,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import pairwise
+from itertools import chain, repeat
 from posixpath import basename, dirname
 
 import numpy as np
@@ -41,7 +42,10 @@ _SENSOR = re.compile(
 _PART = re.compile("can|ch|channel|ecu|wheel|t[iy]re|axle|cell|motor|sensor|probe|thermocouple")
 _FILLERS = frozenset(("data", "log", "raw", "sensor", "wheel", "field", "rate", "vector"))
 _MANOEUVRE = re.compile(r"turn|lane|curve|test[\d_ -]*\.", re.IGNORECASE)
-_DRIVE = re.compile("car|vehicle|truck|van|driver|route|run|trip")
+_VEHICLE = re.compile(r"\b(car|vehicle|truck|van|driver)\b|\b(bus|drive|route|run|trip) \d")
+_DRIVE = re.compile(r"\b(route|run|trip)\b")
+_SERIAL = re.compile(r"[\dA-Z]{17}|[\dA-Fa-f]{8}(-[\dA-Fa-f]{4,}){1,4}")
+"""A VIN or a logger's session, as the name of a file."""
 _TERM = re.compile(
     r"(?P<number>[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}|[\dA-F]{8,}|[\da-f]{8,}|\d+)"
     r"|[A-Z]+(?![a-z])|[^\W\d_][^\W\dA-Z_]*"
@@ -76,15 +80,22 @@ class FileSpan:
         """The numbers in its path."""
         return tuple(each[0] for each in self.terms if each["number"])
 
-    @cached_property
-    def parts(self) -> frozenset[tuple[str, str]]:
-        """The numbered parts and sensors in its path, such as ``can`` and ``1``."""
-        texts = [each[0].casefold() for each in self.terms]
-        return frozenset(
-            (word, number)
-            for word, number in pairwise(texts)
-            if re.fullmatch(r"\d\d?", number) and (_PART.fullmatch(word) or _SENSOR.fullmatch(word))
+    def own_terms(self, other: FileSpan) -> list[int]:
+        """Return the places of the words that another path lacks, or else those of the numbers."""
+        if self.words != other.words:
+            lacking = self.words - other.words
+            return [n for n, each in enumerate(self.terms) if each[0].casefold() in lacking]
+        places = (n for n, each in enumerate(self.terms) if each["number"])
+        others = chain(other.numbers, repeat(""))
+        return [n for n, number in zip(places, others, strict=False) if self.terms[n][0] != number]
+
+    def before(self, place: int) -> str:
+        """Return the word before a term of the same name, as ``can`` in ``can1``, or no text."""
+        previous, term = self.terms[place - 1], self.terms[place]
+        is_apart = (
+            not place or previous["number"] or "/" in self.name[previous.end() : term.start()]
         )
+        return "" if is_apart else previous[0].casefold()
 
 
 Pair = tuple[FileSpan, FileSpan]
@@ -93,11 +104,10 @@ Pair = tuple[FileSpan, FileSpan]
 def rivals(files: Sequence[FileSpan], signals: Sequence[str]) -> tuple[str, list[str]]:
     """Return a signal of rivals among files that all have some signals, and their qualifiers."""
     files = [each for each in files if recording_date(each.name) is None]
-    if len({(each.words, each.parts) for each in files}) < 2:
+    if not (pairs := _neighbours(files)):
         return "", []
-    pairs = set(_neighbours(files))
     for signal in sorted(signals, key=lambda each: not _GENERIC.fullmatch(each))[:_SIGNALS_CHECKED]:
-        marks = defaultdict[FileSpan, set[str]](set)
+        marks = defaultdict[FileSpan, set[int]](set)
         for one, two in _rivals(pairs, signal):
             marks[one] |= _marks(one, two)
             marks[two] |= _marks(two, one)
@@ -111,38 +121,35 @@ def is_other_sensor(words: set[str]) -> bool:
     return any(_SENSOR.fullmatch(each) or each in _FILLERS for each in words)
 
 
-def _neighbours(files: Sequence[FileSpan]) -> Iterator[Pair]:
+def _neighbours(files: Sequence[FileSpan]) -> set[Pair]:
     """Pair the files that are close in one of several orders, which bounds the cost."""
-    orders: tuple[Callable[[FileSpan], object], ...] = (
-        lambda each: dirname(each.name),
-        lambda each: basename(each.name),
-        lambda each: each.numbers,
-    )
-    for order in orders:
+    pairs = set[Pair]()
+    for order in (lambda e: dirname(e.name), lambda e: basename(e.name), lambda e: e.numbers):
         ordered = sorted(files, key=lambda e: (order(e), round(e.began / 10), e.ended, e.name))
         for place, one in enumerate(ordered, 1):
             for two in ordered[place : place + _NEIGHBOURS]:
-                if (one.words, one.parts) != (two.words, two.parts):
-                    yield (one, two) if one.name < two.name else (two, one)
+                if one.words != two.words or (one.began < two.ended and two.began < one.ended):
+                    pairs.add((one, two) if one.name < two.name else (two, one))
+    return pairs
 
 
 def _rivals(pairs: set[Pair], signal: str) -> Iterator[Pair]:
     is_generic, repeats = bool(_GENERIC.fullmatch(signal)), defaultdict[object, list[Pair]](list)
     for one, two in pairs:
         is_dated, coincide = _timing(one, two)
-        if one.words == two.words or _name_sensors(one, two):
-            is_rival = coincide or is_dated or is_generic
-            if one.words == two.words:
-                is_rival = coincide and (is_dated or _name_parts(one, two))
-            if is_rival and not _are_copies(*_at_same_times(one, two, signal), share=0):
+        is_named = (coincide or is_dated or is_generic) and _name_sensors(one, two)
+        if is_named or (coincide and _name_parts(one, two, is_dated)):
+            if not _are_copies(*_at_same_times(one, two, signal), share=0):
                 yield one, two
-        elif (is_dated or (coincide and one.numbers == two.numbers)) and _may_share_drive(one, two):
-            values = _at_same_times(one, two, signal)
-            is_distinct = not _are_copies(*values, share=0.1)
-            if is_distinct and (is_dated and coincide) + is_generic + _are_unlike(*values) >= 2:
+        elif (is_dated or coincide) and _may_share_drive(one, two, is_dated):
+            if _are_copies(*(values := _at_same_times(one, two, signal)), share=0.1):
+                continue
+            differ = is_dated and coincide and (is_generic or not _are_close(*values))
+            if differ or ((is_dated or is_generic) and _are_unlike(*values)):
                 yield one, two
-            elif is_distinct and coincide:
-                repeats[one.words ^ two.words].append((one, two))
+            elif coincide:
+                own = (one.terms[n][0] for n in one.own_terms(two))
+                repeats[one.words ^ two.words or tuple(own)].append((one, two))
     for same_names in repeats.values():
         if np.ptp([one.ended - one.began for one, _ in same_names]) > 2:
             yield from same_names
@@ -158,9 +165,13 @@ def _timing(one: FileSpan, two: FileSpan) -> tuple[bool, bool]:
     return is_dated, max(abs(one.began - two.began), abs(one.ended - two.ended)) <= slack
 
 
-def _name_parts(one: FileSpan, two: FileSpan) -> bool:
-    are_parts = any(_PART.fullmatch(word) for word, _ in one.parts ^ two.parts)
-    return are_parts and sum(map(str.__ne__, one.numbers, two.numbers, strict=False)) == 1
+def _name_parts(one: FileSpan, two: FileSpan, is_dated: bool) -> bool:
+    """Tell whether two paths differ in a part's number. ``accel_1`` may number undated drives."""
+    own = one.own_terms(two) if one.words == two.words else []
+    words = [one.before(n) for n in own if len(one.terms[n][0]) < 3]
+    if is_dated:
+        return any(_PART.fullmatch(each) or _SENSOR.fullmatch(each) for each in words)
+    return len(own) == 1 and any(map(_PART.fullmatch, words))
 
 
 def _name_sensors(one: FileSpan, two: FileSpan) -> bool:
@@ -175,12 +186,16 @@ def _name_sensors(one: FileSpan, two: FileSpan) -> bool:
     )
 
 
-def _may_share_drive(one: FileSpan, two: FileSpan) -> bool:
-    """Rule out other folders, and names such as ``car_a`` and ``car_b``, or ``car`` and ``van``."""
-    texts = ["", *(each[0].casefold() for each in one.terms)]
-    places = (n for n, text in enumerate(texts) if text in one.words - two.words)
-    name_drives = any(_DRIVE.fullmatch(text) for n in places for text in texts[n - 1 : n + 1])
-    return dirname(one.name) == dirname(two.name) and not name_drives
+def _may_share_drive(one: FileSpan, two: FileSpan, is_dated: bool) -> bool:
+    """Rule out other folders, names such as ``car_a`` and ``car_b``, and numbered undated files."""
+    if dirname(one.name) != dirname(two.name) or _SERIAL.fullmatch(
+        basename(split_name(one.name)[0])
+    ):
+        return False
+    own = ",".join(f"{one.before(n)} {one.terms[n][0].casefold()}" for n in one.own_terms(two))
+    if _VEHICLE.search(own) or (one.words, one.numbers) == (two.words, two.numbers):
+        return False
+    return is_dated or (one.numbers == two.numbers and not _DRIVE.search(own))
 
 
 def _at_same_times(one: FileSpan, two: FileSpan, signal: str) -> tuple[Samples, Samples]:
@@ -196,28 +211,33 @@ def _are_copies(one: Samples, two: Samples, share: float) -> bool:
     return bool(len(one) and np.isclose(one, two, 1e-5, share * one.std()).mean() > 0.9)
 
 
+def _are_close(one: Samples, two: Samples) -> bool:
+    """Tell whether values agree within a hundredth, as the speeds in a convoy do."""
+    return bool(np.abs(one - two).sum() <= 0.01 * np.abs(one).sum())
+
+
 def _are_unlike(one: Samples, two: Samples) -> bool:
-    if not len(one):
+    """Tell whether values lie on different levels, or have different orders of magnitude."""
+    if _are_close(one, two):
         return False
     small, large = sorted(float(np.abs(each).mean()) for each in (one, two))
-    return bool(one.min() > two.max() or two.min() > one.max() or large > 10 * small)
+    return bool(abs(one.mean() - two.mean()) > one.std() + two.std() or large > 10 * small)
 
 
-def _marks(one: FileSpan, two: FileSpan) -> set[str]:
-    """Return the words that tell a file from its rival, or that name the sensor of both."""
-    if one.words == two.words:
-        return {f"{word} {number}" for word, number in one.parts - two.parts}
-    is_variant = one.words < two.words or two.words < one.words
-    return {w for w in one.words if w not in two.words or (is_variant and _SENSOR.fullmatch(w))}
+def _marks(one: FileSpan, two: FileSpan) -> set[int]:
+    """Return the places of the terms that tell a file from its rival, or name both's sensor."""
+    own = one.own_terms(two)
+    if one.words == two.words:  # A longer number, such as the time of the start, names no sensor.
+        shortest = sorted(own, key=lambda n: (len(one.terms[n][0]), not one.before(n)))[:1]
+        return {n - k for n in shortest for k in (0, bool(one.before(n)))}
+    if one.words < two.words or two.words < one.words:
+        own += [n for n, each in enumerate(one.terms) if _SENSOR.fullmatch(each[0].casefold())]
+    return set(own)
 
 
-def _qualifier(file: FileSpan, marks: set[str]) -> str:
-    """Return the part of a file's path from the first of these words to the last."""
-    stem, texts = split_name(file.name)[0], [each[0].casefold() for each in file.terms]
-    places = [n for n, text in enumerate(texts) if text in marks]
-    places += [
-        n + k for n in range(len(texts) - 1) for k in (0, 1) if " ".join(texts[n : n + 2]) in marks
-    ]
+def _qualifier(file: FileSpan, places: set[int]) -> str:
+    """Return the part of a file's path from the first of some terms to the last."""
+    stem = split_name(file.name)[0]
     if not places:
         return basename(stem)
     start, end = file.terms[min(places)].start(), file.terms[max(places)].end()

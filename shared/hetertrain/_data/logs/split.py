@@ -2,9 +2,12 @@
 
 import hashlib
 import re
-from datetime import datetime
+from contextlib import suppress
+from datetime import date, datetime
+from decimal import Decimal
 from numbers import Real
 
+from hetertrain._data.csv_file.cells import is_blank
 from hetertrain_core.base.errors import SettingsError
 
 DATED_SECONDS = 1e9
@@ -13,17 +16,22 @@ _ROTATION = re.compile(r"(\.\d+)?(\.gz|\.bz2|\.xz|\.zst)?$")
 _RECORDING = re.compile(r"(?:.*/)?(\d{8})-(\d{8}T\d{6}Z)\.csv\.gz")
 _RECORDING_KEY = re.compile(r"recording #(\d{8})")
 _GOLDEN_RATIO = (5**0.5 - 1) / 2
+_NUMBER = re.compile(r"[+-]?(?:0|[1-9]\d*)(?:\.\d+|,(?!\d{3}$)\d+)?(?:[eE][+-]\d\d)?")
+"""Leading zeros and an exponent without a sign mark an identifier, such as 007 or 12e3."""
+_ISO_TIME = re.compile(
+    r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d(?::\d\d(?:\.\d{1,6}0*)?)?(?:Z|[+-]\d\d(?::?\d\d)?)?"
+)
 
 
-def is_held_out(key: str | int, share: float = 0.2) -> bool:
+def is_held_out(key: str | int | date, share: float = 0.2) -> bool:
     """Tell whether a trip, a day or any other group of rows is held out from training.
 
-    The answer for a key is the same on every machine and in every software version, whatever other
-    data there is.
+    The answer for a key is the same on every machine, whatever other data there is. It follows the
+    key's value: ``7``, ``"7"``, ``" 7"`` and ``"7.0"`` are one key, and so are a date and its
+    midnight. ``"007"`` is a name, and so another key.
 
     Args:
-        key: a stable name of the group, such as a file name or a date. A whole number is the same
-            key as its text.
+        key: a stable name of the group, such as a file name, a whole number or a date.
         share: the approximate fraction of all keys to hold out. A larger share includes a smaller
             one.
 
@@ -31,15 +39,38 @@ def is_held_out(key: str | int, share: float = 0.2) -> bool:
         True if the group is for evaluation, and False if it is for training.
 
     Raises:
-        SettingsError: ``share`` is not between 0 and 1, or ``key`` is neither text nor a whole
-            number.
+        SettingsError: ``share`` is not between 0 and 1, or ``key`` is no text, whole number or
+            date.
 
     Example:
         >>> from hetertrain import is_held_out
         >>> [trip for trip in range(20) if is_held_out(trip)]
         [8, 9]
     """
-    key = _as_text(key)
+    return falls_in_share(standard_key(_as_text(key)), share)
+
+
+def standard_key(text: str) -> str:
+    """Return the usual spelling of a key, which is how Python prints its value.
+
+    Running jobs depend on the result, so it must not change for any text.
+    """
+    if is_blank(text := text.strip()):
+        return ""
+    if not text.isdecimal() and _NUMBER.fullmatch(text):
+        whole, _, rest = text.replace(",", ".").removeprefix("+").partition(".")
+        if rest.strip("0") or "e" in whole.lower():
+            number = float(text.replace(",", "."))
+            return str(int(number) if number.is_integer() else number)
+        return "0" if whole == "-0" else whole  # A float would round a long identifier.
+    if _ISO_TIME.fullmatch(text):
+        with suppress(ValueError):
+            return str(datetime.fromisoformat(text)).removesuffix(" 00:00:00")
+    return text
+
+
+def falls_in_share(key: str, share: float) -> bool:
+    """Tell whether a key in exactly this spelling is held out. ``share`` is from 0 to 1."""
     if not 0 <= share <= 1:
         raise SettingsError(f"the held-out share must be between 0 and 1, not {share}")
     if numbered := _RECORDING_KEY.fullmatch(key):
@@ -51,11 +82,13 @@ def is_held_out(key: str | int, share: float = 0.2) -> bool:
 
 
 def _as_text(key: object) -> str:
-    if isinstance(key, str):
-        return key
+    if isinstance(key, str | date | Decimal):
+        return str(key)
     if isinstance(key, Real) and key % 1 == 0:
         return str(round(key))
-    raise SettingsError(f"a key of the split is a text or a whole number, not {type(key).__name__}")
+    raise SettingsError(
+        f"a key of the split is a text, a whole number or a date, not {type(key).__name__}"
+    )
 
 
 def recording_date(name: str) -> float | None:

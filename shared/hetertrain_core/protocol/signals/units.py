@@ -10,10 +10,10 @@ from hetertrain_core.base.errors import SignalError
 _DEGREE, _POUND = math.pi / 180, 0.45359237
 _QUANTITIES: tuple[dict[str, float], ...] = (
     {"m/s": 1, "cm/s": 1e-2, "mm/s": 1e-3, "km/h": 1 / 3.6, "mi/h": 0.44704, "ft/s": 0.3048}
-    | {"kn": 1852 / 3600},
+    | {"kn": 1852 / 3600, "ft/min": 0.3048 / 60},
     {"m/s2": 1, "g": 9.80665, "G": 9.80665, "mg": 9.80665e-3, "ft/s2": 0.3048},
     {"m": 1, "mm": 1e-3, "cm": 1e-2, "km": 1e3, "mi": 1609.344, "ft": 0.3048, "in": 0.0254}
-    | {"yd": 0.9144},
+    | {"yd": 0.9144, "nmi": 1852},
     {"s": 1, "ms": 1e-3, "us": 1e-6, "ns": 1e-9, "min": 60, "h": 3600},
     {"rad": 1, "deg": _DEGREE},
     {"rad/s": 1, "deg/s": _DEGREE, "rpm": math.tau / 60, "rev/s": math.tau, "rps": math.tau},
@@ -50,6 +50,11 @@ _SPELLINGS = {
     "mi/h": "mph",
     "m/s": "m/s|mps|ms-1",
     "m/s2": "m/s2|m/s/s|m/ss|mps2|ms-2",
+    "cm/s": "cmps",
+    "mm/s": "mmps",
+    "ft/s": "ft?ps",
+    "ft/s2": "ft?ps2",
+    "ft/min": "ft?pm",
     "kn": "knots?|kts?",
     "m": "meters?|metres?|м",
     "mm": "millimet(er|re)s?",
@@ -91,6 +96,7 @@ _SPELLINGS = {
     "lb": "lbs",
     "l": "l|liters?|litres?",
     "l/h": "lph",
+    "l/min": "lpm",
     "ml": "cc|cm3|(?-i:mL)",
     "%": "percent|pct",
 }

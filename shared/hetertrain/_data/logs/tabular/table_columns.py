@@ -47,6 +47,11 @@ class Texts:
     distinct: Sequence[str]
     codes: NDArray[np.integer[Any]]
 
+    def counted(self, rows: Any) -> dict[str, int]:
+        """Return the cells that some rows have, each with its number of rows."""
+        codes, counts = np.unique(self.codes[rows], return_counts=True)
+        return {self.distinct[c]: n for c, n in zip(codes.tolist(), counts.tolist(), strict=True)}
+
 
 Column = NumericColumn | Texts
 

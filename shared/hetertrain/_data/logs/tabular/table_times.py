@@ -38,6 +38,7 @@ from hetertrain._data.logs.tabular.table_laps import LAP, by_clock, by_laps, res
 from hetertrain._data.logs.tabular.table_options import PER_SECOND, TIME_UNITS, TableOptions
 from hetertrain._data.logs.tabular.table_values import TableValues
 from hetertrain._data.logs.tabular.time_column import find_time, numeric_date
+from hetertrain._data.notations import is_frequent
 from hetertrain_core.base.errors import LogError
 from hetertrain_core.protocol.signals.timing import PAUSE_SECONDS
 from hetertrain_core.protocol.signals.units import standard_unit
@@ -116,6 +117,8 @@ class TableTimes:
             times = self._from_text(as_texts(column))
         else:
             times = self._from_numbers(numbers, of_one, stated, unit)
+        if isinstance(column, Texts) and not _is_mostly_unknown(times):
+            self._check_one_format(column.counted(np.isnan(times)), len(times))
         if self._date is not None:
             self._note_dates(self._date, times)
         if self._date is not None and self._is_clock:
@@ -131,6 +134,15 @@ class TableTimes:
                 "time_format as a pattern such as '%d/%m/%Y %H:%M:%S'"
             )
         return self._over_laps(times, columns)
+
+    def _check_one_format(self, failed: Mapping[str, int], num_rows: int) -> None:
+        """Refuse to skip many rows whose times are written otherwise. Words begin a remark."""
+        count = sum(n for cell, n in failed.items() if cell.strip()[:1].isdigit())
+        if is_frequent(count, num_rows):
+            raise self._head.refusal(
+                f"{count:,} times in {self._name!r} have another format than the rest: write them "
+                "all in one format"
+            )
 
     def _from_images(self, column: Texts) -> Samples:
         for argument in ("time_unit", "time_format"):

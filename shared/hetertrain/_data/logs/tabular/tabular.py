@@ -24,6 +24,7 @@ from hetertrain._data.logs.tabular.table_images import (
 from hetertrain._data.logs.tabular.table_sources import Grouping, Rows, groups
 from hetertrain._data.logs.tabular.table_times import TableTimes
 from hetertrain._data.logs.tabular.table_values import Cells, TableValues
+from hetertrain._data.notations import notation_fault
 from hetertrain_core.base.errors import LogError, SignalError
 from hetertrain_core.protocol.signals.names import Origin, unknown_signal
 from hetertrain_core.protocol.signals.units import is_same_unit, is_unit, joint_unit
@@ -54,6 +55,8 @@ class Layout:
         self._values = TableValues(head, selection.table.decimal)
         self._times = TableTimes(head, selection.table, self._values)
         self._left_out: dict[str, str] = {}
+        self._doubts: dict[str, str] = {}
+        """Why a signal cannot be read as a whole, with the remedy."""
         self.time = self._times.position
         named = selection.table.source_column
         if is_recording and not named:
@@ -131,7 +134,7 @@ class Layout:
         if self._grouping.sources:
             log = self._by_source(log)
         signals = (s for each in log.sources.values() or [log] for s in each.signals)
-        if doubts := self._grouping.check(signals):
+        if doubts := self._doubts | self._grouping.check(signals):
             log = _without(log, doubts)
             if self._selection.names or not log.signals:
                 raise self._head.refusal(next(iter(doubts.values())))
@@ -202,7 +205,7 @@ class Layout:
                 signals += self._by_origin(
                     replace(signal, times=own_times, values=values, rows=rows)
                 )
-                cells += self._count_invalid(signal.name, column)
+                cells += self._count_invalid(signal.name, column, columns[index])
         return Log(signals, int(num_undated), cells)
 
     def _listed(self, index: int) -> Signal:
@@ -245,10 +248,21 @@ class Layout:
             is_text &= not (is_numeric and self._is_recording)
         return _why_no_numbers(self._head.cells(index), self._head.units[index]) if is_text else ""
 
-    def _count_invalid(self, name: str, column: NumericColumn) -> int:
-        if count := column.num_invalid:
-            self._head.assume(f"Cells of {name!r} that hold no number are read as unknown.")
-        return count
+    def _count_invalid(
+        self, name: str, numbers: NumericColumn, written: Column, rows: Rows | None = None
+    ) -> int:
+        """Count a signal's damaged cells. ``rows`` has the position of each of its numbers."""
+        if numbers.is_invalid is None or not numbers.num_invalid:
+            return 0
+        if isinstance(written, Texts) and not self._is_recording:
+            failed = written.counted(
+                numbers.is_invalid if rows is None else rows[numbers.is_invalid]
+            )
+            if fault := notation_fault(failed, len(numbers.values)):
+                self._doubts[name] = f"{name!r} {fault[1]}"
+                return 0
+        self._head.assume(f"Cells of {name!r} that hold no number are read as unknown.")
+        return numbers.num_invalid
 
     def _long(self, columns: Mapping[int, Column], name: int, value: int) -> Log:
         names, cells = columns[name], self._values.parse(columns[value], value)
@@ -309,9 +323,11 @@ class Layout:
                         self._left_out[name] = _HAS_TEXT
                         continue
                 signal = Signal(name, unit, origin=origin, alias=alias)
+                count = 0
                 if self._wants(each):
                     signal = replace(signal, times=times[rows], values=numbers.values, rows=rows)
-                yield signal, self._count_invalid(name, numbers) if self._wants(each) else 0
+                    count = self._count_invalid(name, numbers, columns[self._value], rows)
+                yield signal, count
 
     def _unit_of(self, units: Column | None, rows: Rows, name: Name) -> str:
         if not isinstance(units, Texts):

@@ -34,7 +34,7 @@ CONVERTED = {
     ("mA", 50_000): "current_A|Pack Amps|I_a",
     ("km/h", MPH): "MPH|speed.mph|Speed, mph|speedMph|Speed..mph.|Speed_mph_|Speed {mph}|"
     "speed_miles_per_hour|speed_mph_avg|Speed [mph] GPS|Speed (mph).1|[mph] Speed|speed_l_mph|"
-    "windspeedmph",
+    "windspeedmph|SpeedMPH1",
     ("km/h", 180): "speed_m_s|speed_ms|Speed m/s|v_mps|speed_m_per_s|Speed meters per second",
     ("m/s^2", G): "accel_g|accelG|Lateral G|accel_g_x",
     ("g", 50 / 9.80665): "accel_m_s2|accel_ms2|Accel m/s²|ax_mps2|Accel m/s^2",
@@ -49,6 +49,11 @@ CONVERTED = {
     ("kPa", 5000): "boost_bar",
     ("kPa", 50 * 6.894757): "boost_psig",
     ("kg", 50_000): "load_tonnes",
+    ("km/h", 50 * 1.09728): "speed_fps|SpeedFPS|speed_ftps|Speed2_fps",
+    ("mph", 50 / 1.609344): "SpeedKPH2|speed_kph1|speedkmh2|Speed1kph|speed_2kph",
+    ("m/s", 0.254): "climb_fpm|climb_ft_min",
+    ("bar", 50 * 0.06894757): "Press1PSI|press_psi2|OILPSI|boostpsi",
+    ("K", 283.15): "Temp1DegF|Temp12degF|OATDegF|oiltempdegf|temp_degF1",
     ("l/h", 3000): "flow_l_min|Flow l/min",
 }
 
@@ -101,6 +106,15 @@ def test_another_unit_of_the_requested_quantity_is_converted(tmp_path, request_,
         ("Phase C", "A"),
         ("Model T", "km/h"),
         ("SystemV", "V"),
+        ("Temp1F|Temp1R", "°C"),
+        ("Temp1C", "°C"),
+        ("speed_10ms", "km/h"),
+        ("accel_100Hz", "m/s^2"),
+        ("current_12V", "A"),
+        ("wind_speed_10m", "km/h"),
+        ("camera_fps", "Hz"),
+        ("epsi", "rad"),
+        ("wheel_speed_F1", "km/h"),
     ],
 )
 def test_a_label_or_the_requested_unit_changes_nothing(tmp_path, names, unit):
@@ -114,6 +128,11 @@ def test_a_label_or_the_requested_unit_changes_nothing(tmp_path, names, unit):
         ("Brake Temp F", "°C", "°F", 10),
         ("Sensor F", "°C", "°F", 10),
         ("Probe K", "°C", "K", -223.15),
+        ("Temp1F", "°C", "°F", 10),
+        ("temp_12f", "°C", "°F", 10),
+        ("TempF1", "°C", "°F", 10),
+        ("Cell1V", "mV", "V", 50_000),
+        ("speedfps", "m/s", "ft/s", 15.24),
         ("Cell A", "mA", "A", 50_000),
         ("t_min", "s", "min", 3000),
         ("gap_in", "mm", "in", 1270),

@@ -86,6 +86,35 @@ def test_the_sensors_of_a_single_drive_are_noticed(tmp_path, one, two, start, se
         means(tmp_path, column)
 
 
+@pytest.mark.parametrize(
+    ("names", "value", "late"),
+    [
+        ("node1 node2", 85, 0),
+        ("1 2", 85, 0),
+        ("node1 node2", 21, 0),
+        ("a b", 85, 10),
+        ("unit-0017 unit-0230", 85, 10),
+        ("kanal kanal_2", 85, 0),
+    ],
+)
+def test_dated_files_of_one_folder_with_unlike_values_are_two_signals(tmp_path, names, value, late):
+    one, two = names.split()
+    write(tmp_path / "drive" / f"{one}.csv", 20, JUNE, column="Temp")
+    write(tmp_path / "drive" / f"{two}.csv", value, JUNE + late, column="Temp")
+    with pytest.raises(SignalError, match=rf"{two}\.Temp"):
+        means(tmp_path, "Temp")
+    assert means(tmp_path, f"{two}.Temp") == [value]
+    assert means(tmp_path, "Temp", files_are_drives=True) == [20, value]
+
+
+def test_drives_of_a_logger_whose_clock_restarts_at_one_date_are_all_read(tmp_path):
+    for n in range(3):
+        speeds = 50 + 30 * np.sin(np.arange(100 + 40 * n) / (5 + n))
+        table = pd.DataFrame({"time [s]": JUNE + np.arange(len(speeds)), "Speed": speeds})
+        table.to_csv(tmp_path / f"LOG{n:03}.csv", index=False)
+    assert len(means(tmp_path, "Speed")) == 3
+
+
 @pytest.mark.parametrize("suffix", ["log", "asc", "blf"])
 def test_two_buses_may_have_a_file_each(tmp_path, suffix):
     (dbc := tmp_path / "car.dbc").write_text(DBC)
@@ -114,6 +143,7 @@ def test_two_buses_may_have_a_file_each(tmp_path, suffix):
         ("car1 car2", JUNE, "z"),
         ("bus_12 bus_14", JUNE, "Speed"),
         ("model_x model_y", 0, "Speed"),
+        ("WVWZZZ1KZAW000001 WVWZZZ1KZAW000002", JUNE, "Speed"),
         ("00000001-60FEB8E3 00000002-60FEB68B", JUNE, "Speed"),
     ],
 )

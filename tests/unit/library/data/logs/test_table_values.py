@@ -31,8 +31,7 @@ def column(table, heading, cells):
         ("x", "1 200 rpm|900 1/min|1e3 rpm", "rpm", [1200, 900, 1000]),
         ("x", "6.5 l/100km|7 l/100km", "l/100km", [6.5, 7]),
         ("x (GPS)", "5 m/s|6 m/s", "m/s", [5, 6]),
-        ("x [V]", "12 V|3 A|ERR", "V", [12, np.nan, np.nan]),
-        ("x", "1|2|3 m", "", [1, 2, np.nan]),
+        ("x [V]", "12 V|3|ERR", "V", [12, 3, np.nan]),
         ("x", "1.5|(2.5)", "", [1.5, -2.5]),
         ("x", "\uff11\uff12\uff0e\uff15|3", "", [12.5, 3]),
         ("x", "950.5|1,234", "", [950.5, 1234]),
@@ -65,6 +64,13 @@ def test_a_column_without_numbers_is_named_with_the_reason(table, heading, cells
     assert (log.names(), list(log.left_out)) == (["y"], [heading])
     with pytest.raises(SignalError, match=reason):
         read_trips(path, [heading], rate=1)
+
+
+@pytest.mark.parametrize(("heading", "cells"), [("x [V]", "12 V|3 A|ERR"), ("x", "1|2|3 m")])
+def test_cells_whose_unit_cannot_be_converted_are_not_skipped(table, heading, cells):
+    with pytest.raises(TableError, match="'x'") as error:
+        column(table, heading, cells)
+    assert (error.value.code, error.value.is_ambiguous) == ("log_invalid", True)
 
 
 @pytest.mark.parametrize(("name", "unit"), [("Vin", "V"), ("Trip", "km"), ("Current", "A")])
