@@ -22,8 +22,7 @@ from hetertrain_cloud.control.access.pki.authority import write_server
 from hetertrain_cloud.control.api.app import build_app
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path
-from hetertrain_cloud.store.history import HEADLINE_NOTE
-from hetertrain_cloud.store.records.headline_record import NotedHeadline
+from hetertrain_cloud.store.records.headline_record import HEADLINE_NOTE, NotedHeadline
 from hetertrain_core.base.reasons import Code, Coded
 from hetertrain_core.evaluation.evaluation import Result
 from hetertrain_core.protocol.messages import ReleaseState
@@ -65,7 +64,7 @@ def history(folder: Path, error: float) -> None:
         note_row(folder, "metrics", version=version, at=1.0, metrics={"mae": mae}, **place)
     result = Result(node="cloud", metrics={"mae": mae}, examples=900, is_held_out=True)
     note_results(folder, 19, "", result, source="cloud")
-    note_text(folder, HEADLINE_NOTE, NotedHeadline("mae", "min").to_note())
+    note_text(folder, HEADLINE_NOTE.name, HEADLINE_NOTE.to_json(NotedHeadline("mae", "min")))
     (folder / BEST).mkdir()
     checkpoint_path(folder / BEST, 19).touch()
 

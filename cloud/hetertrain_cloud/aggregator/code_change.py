@@ -17,9 +17,11 @@ from hetertrain_cloud.store.checkpoints import (
     read_fitting,
     read_model,
 )
-from hetertrain_cloud.store.history import HEADLINE_NOTE, ROUNDS_NOTE, JobHistory
-from hetertrain_cloud.store.records.code_record import CodeRecord, JobCode, code_records, note_codes
+from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.records.code_record import CODES_NOTE, CodeRecord, JobCode
 from hetertrain_cloud.store.records.comparison_record import COMPARISON_NOTE
+from hetertrain_cloud.store.records.evaluation_record import ROUNDS_NOTE
+from hetertrain_cloud.store.records.headline_record import HEADLINE_NOTE
 from hetertrain_core.base.errors import SettingsError, StoreError
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_core.storage.store import Store
@@ -32,7 +34,7 @@ class CodeChange:
         self, code: JobCode, history: JobHistory, checkpoints: CheckpointStore, files: ModelFiles
     ) -> None:
         self._code, self._checkpoints, self._files = code, checkpoints, files
-        self._records = code_records(history)
+        self._records = CODES_NOTE.read(history)
         package = next(iter(history.page(None, 1)), {}).get("package") or code.package
         before = self._records[-1].code if self._records else JobCode(package=package)
         self.is_due = code != before
@@ -84,9 +86,9 @@ class CodeChange:
     def note(self, store: Store, first_version: int) -> None:
         """Note the change, and forget the evaluation under way: other code has other metrics."""
         self._records.append(CodeRecord(first_version, self._code))
-        note_codes(store, self._records)
-        for name in (HEADLINE_NOTE, ROUNDS_NOTE, COMPARISON_NOTE):
-            store.note(name, "")
+        CODES_NOTE.write(store, self._records)
+        for note in (HEADLINE_NOTE, ROUNDS_NOTE, COMPARISON_NOTE):
+            note.write(store, None)
 
     def replace_best(self) -> None:
         """Let no version of earlier code be the best; for every start, as a crash may interrupt.

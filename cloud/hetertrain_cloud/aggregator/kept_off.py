@@ -5,14 +5,14 @@ existed has never asked its vehicles for class shares or batch statistics, so it
 This is noted in the job's folder, because an aggregator also runs without a control plane.
 """
 
-import json
 from dataclasses import replace
 
 from hetertrain_cloud.aggregator.merge.rules import JobRules
+from hetertrain_core.storage.records import Note
 from hetertrain_core.storage.store import Store
 
-KEPT_OFF_NOTE = "kept_off"
-"""It holds the names of those options, as a JSON list."""
+KEPT_OFF_NOTE = Note[list[str] | None]("kept_off", None)
+"""The names of those options."""
 _OLD_NOTES = {"class_offset": "began_with", "fix_batch_norm": "batch_norm_auto"}
 """By option, the note with which releases up to 0.9.0 marked a job that may use it."""
 _OLD_JOB = 'the job began before 0.8.0; fix_batch_norm = "on" fixes them'
@@ -33,11 +33,8 @@ def _kept_off(store: Store, *, has_versions: bool, fixes: bool) -> list[str]:
 
     If the job ``fixes`` BatchNorm's statistics explicitly, ``auto`` may do so from then on.
     """
-    if (noted := store.noted(KEPT_OFF_NOTE)) is None:
+    if (names := KEPT_OFF_NOTE.read(store)) is None:
         names = [name for name, old in _OLD_NOTES.items() if has_versions and not store.noted(old)]
-    else:
-        names = json.loads(noted)
     names = [name for name in names if not (fixes and name == "fix_batch_norm")]
-    if json.dumps(names) != noted:
-        store.note(KEPT_OFF_NOTE, json.dumps(names))
+    KEPT_OFF_NOTE.update(store, names)
     return names

@@ -34,7 +34,7 @@ def count_discarded(store: Store, batch: PartialSums | Bundle, verdict: Verdict)
     lost = batch.discarded if verdict.outcome is UpdateOutcome.MERGED else 0
     if verdict.reason == Reason.LEFT_OUT:
         # A gateway that has missed the verdict offers the same batch again, also after a restart.
-        last = f"{DISCARDED_NOTE} {batch.node}"
+        last = f"{DISCARDED_NOTE.name} {batch.node}"
         lost = len(verdict.known) * (store.noted(last) != str(batch.seq))
         store.note(last, str(batch.seq))
     add_discarded(store, lost)
@@ -43,7 +43,7 @@ def count_discarded(store: Store, batch: PartialSums | Bundle, verdict: Verdict)
 def add_discarded(store: Store, num: int) -> None:
     """Add so many updates to ``DISCARDED_NOTE``."""
     if num:
-        store.note(DISCARDED_NOTE, str(int(store.noted(DISCARDED_NOTE) or 0) + num))
+        DISCARDED_NOTE.write(store, DISCARDED_NOTE.read(store) + num)
 
 
 def quarantined_at_gateway(batch: PartialSums | Bundle, verdict: Verdict) -> list[Verdict]:

@@ -25,7 +25,7 @@ from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
 from hetertrain_cloud.schemas.options.job_options import JobOptions, TaskReference
 from hetertrain_cloud.schemas.options.privacy_options import DEFAULTS
 from hetertrain_cloud.store.checkpoints import FINAL_DUE_FILE, CheckpointStore
-from hetertrain_cloud.store.exclusions_file import ExclusionsReader
+from hetertrain_cloud.store.supervisor_files import EXCLUSIONS_FILE
 from hetertrain_core.base.errors import SettingsError, StoreError
 from hetertrain_core.base.logging import get_logger
 from hetertrain_core.learning.layout import ParameterLayout
@@ -39,6 +39,7 @@ from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_core.storage.database import own_directory, store_errors
 from hetertrain_core.storage.files import takes_writes
 from hetertrain_core.storage.modes import close_folder
+from hetertrain_core.storage.records import FileFollower
 from hetertrain_core.storage.spill import Spill
 from hetertrain_core.storage.writer import Done, WriterThreads
 from hetertrain_core.transport import mqtt
@@ -316,7 +317,7 @@ class AggregatorService:
             self._fence.attach(self._driver.store, self._newest)
         self._driver.cell.downlink.connected(self._connection.packet_bytes_max)
         self._driver.start(time.monotonic(), WriterThreads(self._mailbox.put))
-        self._exclusions = ExclusionsReader(self._settings.directory)
+        self._exclusions = FileFollower(EXCLUSIONS_FILE, self._settings.directory)
         self._poll_exclusions(time.monotonic())
         self._poll_released()
 

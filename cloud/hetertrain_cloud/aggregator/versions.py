@@ -35,9 +35,9 @@ from hetertrain_cloud.store.checkpoints import (
 from hetertrain_cloud.store.erasure import new_alias
 from hetertrain_cloud.store.new_version import NewVersion
 from hetertrain_cloud.store.records.code_record import JobCode
-from hetertrain_cloud.store.records.comparison_record import COMPARISON_NOTE, parse_comparison
+from hetertrain_cloud.store.records.comparison_record import COMPARISON_NOTE
 from hetertrain_cloud.store.records.mismatch_record import MISMATCH_NOTE, Mismatch
-from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, read_rollbacks, write_rollbacks
+from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE
 from hetertrain_core.base.errors import StoreError
 from hetertrain_core.base.logging import Logger
 from hetertrain_core.learning.strategies import State
@@ -149,7 +149,7 @@ class JobVersions:
             self._verified = self._kept_after(verified.version, digests) or verified
             at = self._wall_seconds()
             mismatch = Mismatch(first_wrong, self._verified.version, at)
-            self.store.note(MISMATCH_NOTE, mismatch.note())
+            MISMATCH_NOTE.write(self.store, mismatch)
             self._log.error("journal_mismatch", version=first_wrong, reason=mismatch.text)
         return found
 
@@ -236,7 +236,7 @@ class JobVersions:
 
     def _own_rollback(self) -> Checkpoint | None:
         """Return the model of a rollback that follows a suspension, unless the code has changed."""
-        ordered = read_rollbacks(self.store.noted(ROLLBACKS_NOTE))
+        ordered = ROLLBACKS_NOTE.read(self.store)
         if not ordered or not ordered[-1].is_pending or self.change.is_due:
             return None
         older = self.files.read(ordered[-1].to)
@@ -245,11 +245,11 @@ class JobVersions:
 
     def _end_own_rollback(self, version: int) -> None:
         """Note what became of it, in the transaction that adds its ``version`` to the history."""
-        ordered = read_rollbacks(self.store.noted(ROLLBACKS_NOTE))
+        ordered = ROLLBACKS_NOTE.read(self.store)
         if ordered and ordered[-1].is_pending:
             made = version if self._undoes_harm else None
             ordered[-1] = replace(ordered[-1], is_pending=False, version=made)
-            self.store.note(ROLLBACKS_NOTE, write_rollbacks(ordered))
+            ROLLBACKS_NOTE.write(self.store, ordered)
 
     def _newest_known(self) -> int:
         """Return the highest number that history, journal or a checkpoint has."""
@@ -288,11 +288,10 @@ class JobVersions:
 
     def _note_ancestry(self) -> None:
         """Store the copies, and forget a comparison whose best version is discarded."""
-        if (note := self.ancestry.to_note()) != self.store.noted(COPIES_NOTE):
-            self.store.note(COPIES_NOTE, note)
-        compared = parse_comparison(self.store.noted(COMPARISON_NOTE))
+        COPIES_NOTE.update(self.store, sorted(self.ancestry.copies.items()))
+        compared = COMPARISON_NOTE.read(self.store)
         if compared is not None and self.ancestry.is_discarded(compared.best):
-            self.store.note(COMPARISON_NOTE, "")
+            COMPARISON_NOTE.write(self.store, None)
 
     def _note_change(self, newest: Model) -> None:
         """Make the best model the version before ``newest``, and note their code."""

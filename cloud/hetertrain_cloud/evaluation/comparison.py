@@ -9,11 +9,9 @@ from hetertrain_cloud.store.records.comparison_record import (
     COMPARISON_NOTE,
     Compared,
     ModelComparison,
-    parse_comparison,
-    write_comparison,
 )
 from hetertrain_cloud.store.records.evaluation_record import Source
-from hetertrain_cloud.store.released_file import ReleasedVersions
+from hetertrain_cloud.store.supervisor_files import ReleasedVersions
 from hetertrain_core.evaluation.comparison import gain_over
 from hetertrain_core.evaluation.evaluation import Headline, Result, Summary
 from hetertrain_core.storage.store import Store
@@ -66,7 +64,7 @@ class Comparisons:
         self._store, self._history, self._source = store, history, source
         self._code_since, self.wall_seconds = code_since, wall_seconds
         self.released = ReleasedVersions()
-        self.newest = parse_comparison(store.noted(COMPARISON_NOTE))
+        self.newest = COMPARISON_NOTE.read(store)
         models = self.newest.models if self.newest else ()
         self._first = {each.version: each.first for each in models}
 
@@ -146,4 +144,4 @@ class Comparisons:
             at=at, best=best, models=tuple(compared), drifted_at=drifted_at
         )
         if self.newest != before:
-            self._store.note(COMPARISON_NOTE, write_comparison(self.newest))
+            COMPARISON_NOTE.write(self._store, self.newest)

@@ -14,9 +14,8 @@ from heapq import nsmallest
 from itertools import zip_longest
 from math import inf
 
-from pydantic import TypeAdapter
-
 from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, SPACING_SECONDS_MAX, Rounds
+from hetertrain_cloud.store.supervisor_files import GroupPlaces
 from hetertrain_core.evaluation.messages import WATCHED_MAX, EvaluationPlan, SampledPlan
 from hetertrain_core.evaluation.sample import PLACES, Sample, distance, place_of
 
@@ -33,9 +32,8 @@ SLACK = 1.5
 """An estimate of the fleet's size is trusted within this factor."""
 WIDEN_SECONDS = 12 * 3600.0
 """The limit of an open round's arc doubles this often, because the fleet may have shrunk."""
-GroupPlaces = tuple[tuple[int, ...], ...]
-"""For each value of a label, the places of the vehicles that have it."""
-_NOTE = TypeAdapter(tuple[int, int, dict[int, Sample]])
+SamplerState = tuple[int, int, dict[int, Sample]]
+"""The start and the limit of the present round's arc, and each round's sample."""
 
 
 def sample_size(evaluation_nodes: int | None) -> int:
@@ -81,14 +79,14 @@ class Sampler:
     """When each node last answered. A restart keeps only that of the recent rounds."""
     _drawn_from: object = None
 
-    def to_note(self) -> str:
+    def state(self) -> SamplerState:
         """Return what must survive a restart."""
-        return _NOTE.dump_json((self._start, self._limit, self.rounds.samples)).decode()
+        return self._start, self._limit, dict(self.rounds.samples)
 
-    def restore(self, note: str) -> None:
-        """Continue from ``to_note``, once the rounds have their results again."""
+    def restore(self, state: SamplerState) -> None:
+        """Continue from a ``state``, once the rounds have their results again."""
         rounds = self.rounds
-        self._start, self._limit, samples = _NOTE.validate_json(note)
+        self._start, self._limit, samples = state
         rounds.samples |= samples
         for entry in sorted(rounds.entries.values(), key=lambda each: each.requested_at):
             self._seen_at |= dict.fromkeys(entry.results, entry.requested_at)

@@ -4,8 +4,9 @@ whether it may stop.
 """
 
 import time
+from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from sqlalchemy import select
 
@@ -17,26 +18,23 @@ from hetertrain_cloud.control.jobs.groups import group_places
 from hetertrain_cloud.control.releases.released_versions import released_versions
 from hetertrain_cloud.control.releases.speakers import expelled_gateways
 from hetertrain_cloud.control.shards import known_gateways
-from hetertrain_cloud.decisions.usual_route import KnownGateways
-from hetertrain_cloud.evaluation.groups_file import write_groups
-from hetertrain_cloud.evaluation.sampling import GroupPlaces
-from hetertrain_cloud.store.exclusions_file import write_exclusions
-from hetertrain_cloud.store.gateways_file import write_gateways
-from hetertrain_cloud.store.released_file import ReleasedVersions, write_released
-from hetertrain_cloud.store.survivors import write_block
-from hetertrain_core.protocol.exclusions import Exclusions
+from hetertrain_cloud.store.supervisor_files import (
+    BLOCK_FILE,
+    EXCLUSIONS_FILE,
+    GATEWAYS_FILE,
+    GROUPS_FILE,
+    RELEASED_FILE,
+)
+from hetertrain_core.storage.records import RecordFile
 
 CORE_SHARE = 0.02
 """While a large fleet enrols, reading it for a job takes at most this share of a core."""
 
 
 class _Written(NamedTuple):
-    """What a job's files hold; None: that file was not written yet."""
+    """What a job's files hold, as far as they were written."""
 
-    exclusions: Exclusions | None = None
-    released: ReleasedVersions | None = None
-    groups: GroupPlaces | None = None
-    gateways: KnownGateways | None = None
+    values: Mapping[RecordFile[Any], object]
     numbers: tuple[int, int | None] | None = None
     """Those of the newest audit entry and list of shards at the time."""
     due_at: float = 0.0
@@ -65,7 +63,7 @@ class ExclusionsWriter:
             self._written.pop(name, None)
             self._is_blocked.pop(name, None)
         self._update_block(name)
-        before = self._written.get(name, _Written(due_at=began))
+        before = self._written.get(name, _Written({}, due_at=began))
         if began < before.due_at:
             return
         with self._database.read() as transaction:
@@ -73,19 +71,17 @@ class ExclusionsWriter:
             numbers = entry, transaction.scalar(select(ShardList.number))
             if numbers == before.numbers or (job := transaction.get(Job, name)) is None:
                 return
-            found, released = exclusions_of(transaction, job), released_versions(transaction, job)
-            groups = group_places(transaction, job)
-            gateways = known_gateways(transaction, expelled_gateways(transaction))
+            values: dict[RecordFile[Any], object] = {
+                EXCLUSIONS_FILE: exclusions_of(transaction, job),
+                RELEASED_FILE: released_versions(transaction, job),
+                GROUPS_FILE: group_places(transaction, job),
+                GATEWAYS_FILE: known_gateways(transaction, expelled_gateways(transaction)),
+            }
         due_at = began + (time.monotonic() - began) / CORE_SHARE
-        if found != before.exclusions:
-            write_exclusions(self._directory / name, found)
-        if released != before.released:
-            write_released(self._directory / name, released)
-        if groups != before.groups:
-            write_groups(self._directory / name, groups)
-        if gateways != before.gateways:
-            write_gateways(self._directory / name, gateways)
-        self._written[name] = _Written(found, released, groups, gateways, numbers, due_at)
+        for file, value in values.items():
+            if value != before.values.get(file):
+                file.write(self._directory / name, value)
+        self._written[name] = _Written(values, numbers, due_at)
 
     def _update_block(self, name: str) -> None:
         """Pass on the verdict of the job's tally, which changes without an audit entry."""
@@ -93,5 +89,5 @@ class ExclusionsWriter:
             stored = transaction.scalar(select(Job.tally).where(Job.name == name))
         is_blocked = Tally.model_validate(stored or {}).blocks_stop
         if is_blocked != self._is_blocked.get(name):
-            write_block(self._directory / name, is_blocked=is_blocked)
+            BLOCK_FILE.write(self._directory / name, is_blocked)
             self._is_blocked[name] = is_blocked

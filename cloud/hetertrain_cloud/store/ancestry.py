@@ -11,14 +11,15 @@ descend. A rollback to a discarded version therefore brings that version's ances
 The copies are listed in a note, because the rows of old versions are deleted in time.
 """
 
-import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from hetertrain_cloud.store.history import ALL, JobHistory
-from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, read_rollbacks
+from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE
+from hetertrain_core.storage.records import Note
 
-COPIES_NOTE = "copies"
+COPIES_NOTE = Note[list[tuple[int, int]] | None]("copies", None)
+"""Each copy's version, with the older version that it continues from."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,22 +45,16 @@ class Ancestry:
         """Return those of these versions that are not discarded."""
         return {version for version in versions if not self.is_discarded(version)}
 
-    def to_note(self) -> str:
-        """Return the text of the note ``COPIES_NOTE``."""
-        return json.dumps(sorted(self.copies.items()))
-
 
 def read_ancestry(history: JobHistory) -> Ancestry:
     """Return a job's ancestry, with a pending rollback that the job has ordered itself.
 
     A job that has not run since 0.10.0 has no note, so its versions' rows are searched.
     """
-    notes = history.notes([COPIES_NOTE, ROLLBACKS_NOTE])
-    if COPIES_NOTE in notes:
-        copies = json.loads(notes[COPIES_NOTE])
-    else:
+    # In this order, a rollback that makes its copy between the two readings is still seen.
+    own = ROLLBACKS_NOTE.read(history)
+    if (copies := COPIES_NOTE.read(history)) is None:
         copies = [(row["version"], row["rolled_back_to"]) for row in history.rollbacks(0, ALL)]
-    own = read_rollbacks(notes.get(ROLLBACKS_NOTE))
     return Ancestry(
         {copy: older for copy, older in copies if older < copy},
         own[-1].to if own and own[-1].is_pending else None,

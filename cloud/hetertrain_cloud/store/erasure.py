@@ -15,11 +15,11 @@ from typing import Any
 
 from hetertrain_cloud.store.history import (
     ALIAS_PREFIX,
-    GROUPS_FILE,
     LADDER,
     PROGRESS_NOTE,
     RESTORED_FILE,
 )
+from hetertrain_cloud.store.supervisor_files import GROUPS_FILE
 from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, SUSPECTS_NOTE
 from hetertrain_core.base.errors import StoreError
 from hetertrain_core.base.logging import get_logger
@@ -80,7 +80,7 @@ def erase_history(directory: Path, nodes: Iterable[str], publish: Callable[[], o
         StoreError: the disk is full or broken, or a reader does not finish.
     """
     with store_errors(f"erase in {directory}"):
-        (directory / GROUPS_FILE).unlink(missing_ok=True)  # Each start of the job writes it.
+        (directory / GROUPS_FILE.name).unlink(missing_ok=True)  # Each start of the job writes it.
     if not (path := directory / FILE).exists():
         return
     with store_errors(f"erase in {path}"):
@@ -118,13 +118,13 @@ def _erase_rows(database: sqlite3.Connection, node: str, alias: str) -> None:
             record = json.dumps(in_record(json.loads(text), node, alias))
             database.execute("UPDATE evaluations SET record = ? WHERE rowid = ?", (record, row))
     notes = "SELECT name, text FROM notes WHERE name IN (?, ?, ?)"
-    names = SUSPECTS_NOTE, ROLLBACKS_NOTE, PROGRESS_NOTE
+    names = SUSPECTS_NOTE.name, ROLLBACKS_NOTE.name, PROGRESS_NOTE.name
     for name, sealed in database.execute(notes, names).fetchall():
         if text := unseal(sealed):
             noted = json.loads(text)
-            if name == SUSPECTS_NOTE:
+            if name == SUSPECTS_NOTE.name:
                 noted.pop(node, None)
-            elif name == PROGRESS_NOTE:
+            elif name == PROGRESS_NOTE.name:
                 noted["known"].pop(node, None)
                 noted["sums"].pop(node, None)
             text = seal(json.dumps(in_record(noted, node, alias)))

@@ -24,7 +24,7 @@ from pydantic import TypeAdapter
 
 from hetertrain_cloud.store.new_version import NewVersion
 from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord, Source
-from hetertrain_cloud.store.records.headline_record import NotedHeadline, read_headline
+from hetertrain_cloud.store.records.headline_record import HEADLINE_NOTE, NotedHeadline
 from hetertrain_core.base.errors import StoreError
 from hetertrain_core.base.logging import get_logger
 from hetertrain_core.evaluation.evaluation import Headline, Result
@@ -33,6 +33,7 @@ from hetertrain_core.evaluation.outliers import Probed
 from hetertrain_core.learning.metrics import statistics_of, with_statistics
 from hetertrain_core.storage.database import read_database, store_errors
 from hetertrain_core.storage.notes import seal, unseal
+from hetertrain_core.storage.records import Note
 from hetertrain_core.storage.store import FILE, Store
 from hetertrain_core.storage.store import LADDER as COMMON_LADDER
 
@@ -66,9 +67,9 @@ VERSIONS_BYTES_MAX = 256 << 20
 NEWEST_FILE = "newest"
 """Run and number of the newest version. A write-ahead log that lost its end looks whole, and a lost
 database says nothing: this file tells that there was more."""
-GROUPS_FILE, PROGRESS_NOTE = "groups.json", "progress"
-"""Both identify vehicles, so ``erasure`` covers them."""
-DISCARDED_NOTE = "discarded"
+PROGRESS_NOTE = Note[dict[str, Any]]("progress", {})
+"""It identifies vehicles, so ``erasure`` covers it."""
+DISCARDED_NOTE = Note[int]("discarded", 0)
 """How many updates of gateways' backlogs were discarded, or counted for almost nothing."""
 LOSS_KEY = "relative_loss"
 """The fleet's training loss in the column ``traffic``, which says how far the job had come."""
@@ -86,7 +87,7 @@ _SOURCES = {
 }
 """What ``$table`` stands for in a query: a job's own store has no rows of other jobs."""
 _LATEST = ALL
-HEADLINE_NOTE, JUDGED_NOTE, ROUNDS_NOTE = "headline", "judged from", "rounds"
+JUDGED_NOTE = Note[int]("judged from", 0)
 _RECORD = TypeAdapter(EvaluationRecord)
 _RESULT: TypeAdapter[Result] = TypeAdapter(Probed | Result)
 _STATISTICS = TypeAdapter(dict[str, str])
@@ -360,7 +361,7 @@ SELECT record FROM $evaluations WHERE source = :source AND version IN ({wanted})
 
     def judged_from(self) -> int:
         """Return the first version since the last rollback or change of headline; 0: none was."""
-        return int(self.notes([JUDGED_NOTE]).get(JUDGED_NOTE, 0))
+        return JUDGED_NOTE.read(self)
 
     def results(self, version: int, after: str = "", limit: int = ALL) -> list[Result]:
         """Return the nodes' results for a version whose model is kept, by name."""
@@ -389,13 +390,17 @@ SELECT result FROM $results WHERE version = :version AND node > :after ORDER BY 
         rows = self._read(f"SELECT name, text FROM $notes WHERE name IN ({marks})", **values)  # noqa: S608  # only marks
         return {row["name"]: text for row in rows if (text := unseal(row["text"])) is not None}
 
+    def noted(self, name: str) -> str | None:
+        """Return the text of one note, or None if it is missing or damaged."""
+        return self.notes([name]).get(name)
+
     def headline(self) -> Headline | None:
         """Return the metric that picked the best version; None: it or its direction is unknown."""
         return noted.headline if (noted := self.noted_headline()) else None
 
     def noted_headline(self) -> NotedHeadline | None:
         """Return what the aggregator has stored of its headline; None: no metric is fixed yet."""
-        if noted := read_headline(self.notes([HEADLINE_NOTE]).get(HEADLINE_NOTE)):
+        if noted := HEADLINE_NOTE.read(self):
             return noted
         for row in self.metrics(1):
             if row["metrics"] and not self.evaluations([row["version"]]):

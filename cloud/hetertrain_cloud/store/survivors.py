@@ -4,18 +4,10 @@ An aggregator sees failed evaluations itself. Only the control plane knows who f
 declines the job, so the supervisor passes its verdict on in a file, which names no vehicle.
 """
 
-from pathlib import Path
-
-from pydantic import TypeAdapter
-
-from hetertrain_cloud.store.exclusions_file import FileFollower
 from hetertrain_core.evaluation.evaluation import Headline, Result
 from hetertrain_core.evaluation.names import direction_of
-from hetertrain_core.storage.files import write_whole
 
 LOST_SHARE_MAX = 0.1
-BLOCK_FILE = "stop_blocked.json"
-_BLOCK = TypeAdapter(bool)
 
 
 def are_too_many(num: int, share: float, num_fleet: int) -> bool:
@@ -32,17 +24,3 @@ def failure_of(result: Result, metric: str, headline: Headline | None) -> str:
     direction = headline.direction if headline and headline.name == metric else direction_of(metric)
     is_broken = direction == "min" and result.is_non_finite(metric)
     return result.failure or f"{metric} is not finite" * is_broken
-
-
-def write_block(directory: Path, *, is_blocked: bool) -> None:
-    """Tell a job's aggregator whether ``stop_when`` must wait.
-
-    Raises:
-        StoreError: the disk is full or broken.
-    """
-    write_whole(directory / BLOCK_FILE, [_BLOCK.dump_json(is_blocked)])
-
-
-def block_reader(directory: Path) -> FileFollower[bool]:
-    """Return what follows the file of the job in a directory."""
-    return FileFollower(directory / BLOCK_FILE, _BLOCK)

@@ -2,15 +2,11 @@
 caused, as its store keeps them: in notes, so they have a checksum and go wherever the history goes.
 """
 
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from pydantic import TypeAdapter
-
 from hetertrain_core.evaluation.outliers import OutlierEvidence
-
-SUSPECTS_NOTE, ROLLBACKS_NOTE = "suspects", "rollbacks"
+from hetertrain_core.storage.records import Note
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,25 +53,7 @@ class OwnRollback:
     """The copy of ``to`` that it made; None: it is pending, has failed, or was superseded."""
 
 
-_SUSPECTS = TypeAdapter(dict[str, Suspect])
-_ROLLBACKS = TypeAdapter(list[OwnRollback])
-
-
-def write_suspects(suspects: Mapping[str, Suspect]) -> str:
-    """Return the text of the note."""
-    return _SUSPECTS.dump_json(dict(suspects)).decode()
-
-
-def read_suspects(note: str | None) -> dict[str, Suspect]:
-    """Return the suspects by node; ``note`` None: the job has none."""
-    return _SUSPECTS.validate_json(note or "{}")
-
-
-def write_rollbacks(rollbacks: Sequence[OwnRollback]) -> str:
-    """Return the text of the note."""
-    return _ROLLBACKS.dump_json(list(rollbacks)).decode()
-
-
-def read_rollbacks(note: str | None) -> list[OwnRollback]:
-    """Return the rollbacks, oldest first; ``note`` None: the job has none."""
-    return _ROLLBACKS.validate_json(note or "[]")
+SUSPECTS_NOTE = Note[dict[str, Suspect]]("suspects", {})
+"""The suspects by node."""
+ROLLBACKS_NOTE = Note[list[OwnRollback]]("rollbacks", [])
+"""The job's own rollbacks, oldest first."""

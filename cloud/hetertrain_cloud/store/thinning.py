@@ -7,13 +7,14 @@ import json
 import sqlite3
 from collections.abc import Collection
 
+from hetertrain_core.storage.records import Note
 from hetertrain_core.storage.store import Store
 
 ROWS_MAX = 200_000
 """Of metrics, and of each source's evaluations. Half of it is never thinned."""
 LOOK_VERSIONS = 1000
 """Counting reads all rows, so it is done once in this many versions."""
-_NOTE = "thinned after"
+_NOTE = Note[int | None]("thinned after", None)
 
 
 class Thinning:
@@ -21,10 +22,10 @@ class Thinning:
 
     def __init__(self, store: Store) -> None:
         """Fix what is exempt, at the job's start."""
-        if (noted := store.noted(_NOTE)) is None:
-            ((newest,),) = store.read("SELECT coalesce(max(version), 0) FROM versions")
-            store.note(_NOTE, noted := str(newest))
-        self._exempt, self._due = int(noted), 0
+        if (exempt := _NOTE.read(store)) is None:
+            ((exempt,),) = store.read("SELECT coalesce(max(version), 0) FROM versions")
+            _NOTE.write(store, exempt)
+        self._exempt, self._due = exempt, 0
 
     def thin(self, database: sqlite3.Connection, version: int, kept: Collection[int]) -> None:
         """Thin what is over the bound, but for the ``kept`` versions; part of a store's batch."""

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from hetertrain_core.base.logging import Logger
 from hetertrain_core.storage.counts import MONTH, CountsFile, turn_to
+from hetertrain_core.storage.records import RecordFile
 from hetertrain_core.storage.store import Store
 
 
@@ -13,9 +14,8 @@ class MonthTraffic:
 
     def __init__(self, directory: Path, log: Logger) -> None:
         """Go on from the count in ``directory``."""
-        self._file = CountsFile(directory / "traffic.json", log)
-        self._months: dict[str, int] = {}
-        self._file.load(lambda plain: self._months.update({m: int(plain[m]) for m in plain}))
+        self._file = CountsFile(RecordFile[dict[str, int]]("traffic.json", {}), directory, log)
+        self._months = self._file.load()
         self._counted = 0
 
     @property

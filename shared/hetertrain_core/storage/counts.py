@@ -6,16 +6,14 @@ few months and days keep their counts, a clock that jumps gives nothing away, an
 set (before ``CLOCK_SET``) begins no new month and no new day.
 """
 
-import json
-from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
-from typing import Any
 
 from hetertrain_core.base.errors import StoreError
 from hetertrain_core.base.logging import Logger
 from hetertrain_core.storage.files import write_whole
+from hetertrain_core.storage.records import RecordFile
 from hetertrain_core.storage.store import Store
 
 SAVE_SECONDS = 60.0
@@ -38,32 +36,30 @@ def turn_to[Count](wall: datetime, period: str, counts: dict[str, Count], new: C
             del counts[next(iter(counts))]
 
 
-class CountsFile:
+class CountsFile[T]:
     """The file of one kind of counts; one thread owns it."""
 
-    def __init__(self, path: Path, log: Logger) -> None:
-        self._path = path
-        self._log = log
+    def __init__(self, record: RecordFile[T], folder: Path, log: Logger) -> None:
+        self._record, self._path, self._log = record, folder / record.name, log
         self._saved = b""
         self._is_queued = False
         """Whether a write waits for the disk. It takes the newest counts, so one is enough."""
         self._save_at: float | None = None
 
-    def load(self, take: Callable[[Any], None]) -> None:
-        """Give ``take`` what was saved. If that cannot be read, counting begins again, and the log
-        says so.
+    def load(self) -> T:
+        """Return the saved counts. If they cannot be read, counting begins again, and the log says
+        so.
         """
         try:
-            take(json.loads(self._path.read_bytes()))
-        except FileNotFoundError:
-            return
-        except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+            return self._record.read(self._path.parent)
+        except StoreError as error:
             self._log.error("counts_damaged", file=str(self._path), error=str(error)[:200])
             with suppress(OSError):  # The next save would overwrite it.
                 self._path.replace(self._path.with_name(f"{self._path.name}.damaged"))
+            return self._record.default
 
     def save(
-        self, counts: object, now: float, store: Store | None = None, *, is_urgent: bool = False
+        self, counts: T, now: float, store: Store | None = None, *, is_urgent: bool = False
     ) -> None:
         """Write the counts, if they have changed and it is time or urgent: beside a ``store``,
         else at once. If the disk does not take them, the log says so.
@@ -71,7 +67,7 @@ class CountsFile:
         if self._save_at is None:
             # A start has more urgent things to write.
             self._save_at = now if store is None else now + SAVE_SECONDS
-        data = json.dumps(counts).encode()
+        data = self._record.to_json(counts).encode()
         if (now < self._save_at and not is_urgent) or data == self._saved:
             return
         self._save_at, self._saved = now + SAVE_SECONDS, data

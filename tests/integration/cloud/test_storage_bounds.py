@@ -171,7 +171,7 @@ def test_old_metrics_are_thinned_evenly_but_not_those_of_promoted_versions(tmp_p
 def test_metrics_from_before_the_bound_and_of_a_kept_journal_all_stay(tmp_path):
     before, _ = measure(tmp_path, 60, keep_journal=True)
     with closing(sqlite3.connect(tmp_path / FILE)) as database, database:
-        database.execute("DELETE FROM notes WHERE name = ?", (thinning._NOTE,))
+        database.execute("DELETE FROM notes WHERE name = ?", (thinning._NOTE.name,))
 
     after, _ = measure(tmp_path, 80)
 

@@ -92,7 +92,7 @@ def test_a_chain_is_cut_before_a_car_that_was_left_out_during_the_outage(depot, 
 
     kept = {node for node, _ in fleet.ledger.counted - counted}
     assert kept == {car.name for car in fleet.vehicles[:place]}
-    assert fleet.cloud.driver.store.noted(DISCARDED_NOTE) == str(6 - place)
+    assert fleet.cloud.driver.store.noted(DISCARDED_NOTE.name) == str(6 - place)
     assert fleet.gateways[0].driver.backlog == (0, 0)
     cloud = fleet.cloud.driver.machine.checkpoint
     assert cloud.version == start.version + bool(place)
@@ -108,7 +108,7 @@ def test_a_batch_that_is_refused_again_after_a_restart_counts_its_lost_updates_o
     fleet.cloud.driver.leave_out(left_out, fleet.clock.now)
     fleet.gateways[0].driver._settle = lambda *_: None  # The verdict does not reach its disk.
     run(fleet, OUTAGE_SECONDS)
-    assert fleet.cloud.driver.store.noted(DISCARDED_NOTE) == "2"
+    assert fleet.cloud.driver.store.noted(DISCARDED_NOTE.name) == "2"
 
     fleet.cloud.crash()
     run(fleet, 60)
@@ -117,7 +117,7 @@ def test_a_batch_that_is_refused_again_after_a_restart_counts_its_lost_updates_o
     run(fleet, 60)
 
     assert fleet.gateways[0].driver.backlog == (0, 0)
-    assert fleet.cloud.driver.store.noted(DISCARDED_NOTE) == "2"
+    assert fleet.cloud.driver.store.noted(DISCARDED_NOTE.name) == "2"
 
 
 @pytest.mark.slow

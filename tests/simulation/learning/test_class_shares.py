@@ -311,7 +311,7 @@ def test_a_job_that_began_before_0_9_has_no_shares_but_follows_the_loss(
 ):
     (fleet := make(1)).cloud.crash()
     with closing(sqlite3.connect(next(fleet.cloud.directory.glob("*.db")))) as store, store:
-        assert store.execute("DELETE FROM notes WHERE name = ?", [KEPT_OFF_NOTE]).rowcount
+        assert store.execute("DELETE FROM notes WHERE name = ?", [KEPT_OFF_NOTE.name]).rowcount
     run(fleet, 20)
     orders.clear(), contents.clear(), sent.clear()
     take_turns(fleet, fleet.vehicles[1:])

@@ -9,8 +9,8 @@ from safetensors.numpy import load_file
 from hetertrain_cloud.control.findings.divergence import judge
 from hetertrain_cloud.control.jobs.models import best, model_file
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_cloud.store.records.comparison_record import read_comparison
-from hetertrain_cloud.store.released_file import ReleasedVersions, write_released
+from hetertrain_cloud.store.records.comparison_record import COMPARISON_NOTE
+from hetertrain_cloud.store.supervisor_files import RELEASED_FILE, ReleasedVersions
 from hetertrain_core.link.uplink.evaluation_client import EvaluationClient
 from hetertrain_core.protocol.messages import Trained
 from hetertrain_lab.sim.learning.trainers import SyntheticLearner
@@ -57,7 +57,7 @@ def fleet(request):
         made.history = JobHistory(made.folder)
         if in_use := getattr(request, "param", ()):
             made.folder.mkdir(exist_ok=True)
-            write_released(made.folder, ReleasedVersions(in_use))
+            RELEASED_FILE.write(made.folder, ReleasedVersions(in_use))
         run(made, 70, *made.processes)
         yield made
 
@@ -67,7 +67,7 @@ def true_error(fleet, version):
 
 
 def release(fleet, version):
-    write_released(fleet.folder, ReleasedVersions((version,), (version,)))
+    RELEASED_FILE.write(fleet.folder, ReleasedVersions((version,), (version,)))
     fleet.cloud.driver.evaluation.poll_released()
 
 
@@ -85,7 +85,7 @@ def test_after_drift_all_scores_are_of_the_new_data_and_nothing_diverges(fleet, 
         run(fleet, 10)
         assert judge(fleet.history, fleet.history.headline(), best(fleet.folder)) is None
 
-    winter, comparison = best(fleet.folder), read_comparison(fleet.history)
+    winter, comparison = best(fleet.folder), COMPARISON_NOTE.read(fleet.history)
     assert winter > summer
     for version in (summer, winter):
         assert fleet.history.measured(version)["mse"] == pytest.approx(true_error(fleet, version))
@@ -97,7 +97,7 @@ def test_after_drift_all_scores_are_of_the_new_data_and_nothing_diverges(fleet, 
 @pytest.mark.slow
 @pytest.mark.parametrize("fleet", [(0,)], indirect=True)
 def test_a_warm_start_that_stands_for_a_release_is_compared_in_every_round(fleet):
-    comparison = read_comparison(fleet.history)
+    comparison = COMPARISON_NOTE.read(fleet.history)
     gain = 1 - true_error(fleet, comparison.best) / true_error(fleet, 0)
     assert comparison.of(0).gain.share == pytest.approx(gain)
 
@@ -123,11 +123,11 @@ def test_a_job_without_new_versions_compares_a_release_once(fleet):
     on_nodes.propose, on_nodes._next = lambda *_, **__: None, None
     release(fleet, older)
     run(fleet, 40)
-    comparison = read_comparison(fleet.history)
+    comparison = COMPARISON_NOTE.read(fleet.history)
     assert comparison.of(older).gain.nodes == 3
 
     run(fleet, 60)
-    assert read_comparison(fleet.history) == comparison
+    assert COMPARISON_NOTE.read(fleet.history) == comparison
 
 
 @pytest.mark.slow

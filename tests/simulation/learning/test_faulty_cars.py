@@ -111,7 +111,7 @@ def test_a_healthy_backlog_repeats_no_correction(route, are_expected, monkeypatc
         if not are_expected:  # As when a job starts within an hour of the depots' reports.
             fleet.enrolled.clear()
         fleet.run()
-        discarded = fleet.cloud.driver.store.noted(DISCARDED_NOTE)
+        discarded = fleet.cloud.driver.store.noted(DISCARDED_NOTE.name)
 
     assert discarded or route != "mixed"  # The direct cars have learnt it all meanwhile.
     assert fleet.factors

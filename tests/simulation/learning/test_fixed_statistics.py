@@ -174,7 +174,7 @@ def test_turning_both_rules_off_takes_effect_in_a_running_job(make):
 def test_a_job_from_an_earlier_release_stays_as_it_is_until_it_is_told_otherwise(make):
     (fleet := make(seconds=4)).cloud.crash()
     with closing(sqlite3.connect(next(fleet.cloud.directory.glob("*.db")))) as store, store:
-        assert store.execute("DELETE FROM notes WHERE name = ?", [KEPT_OFF_NOTE]).rowcount
+        assert store.execute("DELETE FROM notes WHERE name = ?", [KEPT_OFF_NOTE.name]).rowcount
     run(fleet, 18)
     assert not held(fleet)
     assert "began before 0.8.0" in fleet.cloud.driver.batch_norm.text

@@ -1,7 +1,7 @@
 """Four simulated cars whose results a test dictates; the drivers are those of production."""
 
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_cloud.store.suspects import SUSPECTS_NOTE, read_suspects
+from hetertrain_cloud.store.suspects import SUSPECTS_NOTE
 from hetertrain_core.evaluation.outliers import AGREEMENT
 from hetertrain_core.protocol.messages import Trained
 from hetertrain_lab.sim.learning.trainers import SyntheticLearner
@@ -73,4 +73,4 @@ class OutlierFleet(SimulatedFleet):
 
     @property
     def suspects(self):
-        return read_suspects(self.history.notes([SUSPECTS_NOTE]).get(SUSPECTS_NOTE))
+        return SUSPECTS_NOTE.read(self.history)

@@ -15,6 +15,7 @@ from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.messages import Assignment
 from hetertrain_core.releases.files.downloads import Downloads
 from hetertrain_core.storage.counts import CountsFile
+from hetertrain_core.storage.records import RecordFile
 from hetertrain_core.storage.store import FILE, Store
 from hetertrain_vehicle.releases.assignment import JobChoice
 from hetertrain_vehicle.trainer.data.batches import ReadPosition
@@ -49,7 +50,7 @@ def test_a_trainers_older_state_stays_until_the_newer_is_synced(tmp_path, monkey
 
 
 def test_counts_wait_for_the_disk_once_and_hold_up_no_update(tmp_path, store):
-    counts, sent = CountsFile(tmp_path / "counts.json", silent_logger()), []
+    counts, sent = CountsFile(RecordFile[int]("counts.json", 0), tmp_path, silent_logger()), []
     for number in range(5):
         counts.save(number, 0.0, store, is_urgent=True)
     store.soon(sent.append, 0.0)

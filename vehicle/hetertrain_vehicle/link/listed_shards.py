@@ -3,20 +3,21 @@
 from collections.abc import Callable
 from functools import partial
 
-from hetertrain_core.base.errors import FrameError, StoreError
+from hetertrain_core.base.errors import FrameError
 from hetertrain_core.base.logging import Logger
 from hetertrain_core.identity.signing import check_signature
 from hetertrain_core.link.held_orders import is_authentic
 from hetertrain_core.link.uplink.uplink import Uplink
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.exchanges.shards import CellAddress, CellList, CellPresence
-from hetertrain_core.protocol.frames import pack, unpack_as
-from hetertrain_core.storage.files import write_whole
+from hetertrain_core.protocol.frames import unpack_as
+from hetertrain_core.storage.records import FrameFile
 from hetertrain_core.transport import mqtt
 from hetertrain_vehicle.link.roaming import Roaming, place_of
+from hetertrain_vehicle.part import WriteFile
 from hetertrain_vehicle.settings import VehicleSettings
 
-FILE = "cells.frame"
+FILE = FrameFile[CellList]("cells.frame", CellList(number=0))
 
 
 class ListedShards:
@@ -25,13 +26,13 @@ class ListedShards:
     def __init__(
         self,
         settings: VehicleSettings,
-        run_on_disk: Callable[[Callable[[], None]], None],
+        run_on_disk: WriteFile,
         log: Logger,
         refuse_older: Callable[[CellList], None] = lambda _held: None,
     ) -> None:
         """``refuse_older`` is called with the stored list when an older one arrives."""
         self._refuse_older = refuse_older
-        self._path, self._run_on_disk, self._log = settings.directory / FILE, run_on_disk, log
+        self._directory, self._run_on_disk, self._log = settings.directory, run_on_disk, log
         job = settings.job or topics.NO_JOB
         self.roaming = Roaming(
             settings.node, job, self._load(settings), settings.cell_patience_seconds
@@ -40,15 +41,9 @@ class ListedShards:
 
     def _load(self, settings: VehicleSettings) -> CellList:
         """Read the list, unless it is of a fleet that the vehicle has left."""
-        try:
-            cells = unpack_as(CellList, self._path.read_bytes())
-            if is_authentic(cells, settings.verifier()):
-                return cells
-        except FileNotFoundError:
-            pass
-        except (OSError, FrameError) as error:
-            self._log.error("cells_not_read", error=str(error))
-        return CellList(number=0)
+        cells = FILE.load(self._directory, self._log, "cells_not_read")
+        is_held = cells != FILE.default and is_authentic(cells, settings.verifier())
+        return cells if is_held else FILE.default
 
     def take(self, event: mqtt.Event, uplink: Uplink, now: float) -> bool:
         """Take what happened on the link; False: it concerns the driver too."""
@@ -81,15 +76,11 @@ class ListedShards:
         check_signature(cells, "", "", uplink.check)
         if self.roaming.take_list(cells, now):
             self._log.info("cells_listed", number=cells.number, cells=len(cells.cells))
-            self._run_on_disk(partial(self._save, cells))
+            self._run_on_disk(
+                partial(FILE.save, self._directory, cells, self._log, "cells_not_kept")
+            )
         elif cells.number < self.roaming.cells.number:
             self._refuse_older(self.roaming.cells)
-
-    def _save(self, cells: CellList) -> None:
-        try:
-            write_whole(self._path, (pack(cells),))
-        except StoreError as error:
-            self._log.error("cells_not_kept", error=str(error))
 
     def address_of(self, cell: str) -> CellAddress | None:
         """Return where the present cell's broker is; None: it is the cloud's."""

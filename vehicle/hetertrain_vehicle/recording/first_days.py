@@ -5,19 +5,17 @@ waits for a time that the job states. That time starts with the order to record,
 nothing but the cloud's own orders and the clock: not on signals, files or the owner's consent.
 """
 
-import json
 from collections.abc import Mapping
 from functools import partial
 from math import inf
 from pathlib import Path
 
-from hetertrain_core.base.errors import StoreError
 from hetertrain_core.base.logging import Logger
 from hetertrain_core.protocol.rules.recording import RecordPlan
-from hetertrain_core.storage.files import write_whole
+from hetertrain_core.storage.records import RecordFile
 from hetertrain_vehicle.part import WriteFile
 
-FILE = "record-since.json"
+FILE = RecordFile[dict[str, float]]("record-since.json", {})
 FIRST_DAYS = "the end of its first days of recording"
 """What the vehicle waits for, as its heartbeat says."""
 
@@ -27,16 +25,9 @@ class FirstDays:
 
     def __init__(self, directory: Path, log: Logger) -> None:
         """Load the times. A job without one does not wait, since an earlier agent has begun it."""
-        self._path, self._log = directory / FILE, log
-        self._since: dict[str, float] = {}
+        self._directory, self._log = directory, log
+        self._since = FILE.load(directory, log, "record_times_not_read")
         """The time is infinite for a job that has stopped recording before its wait was over."""
-        try:
-            stored = json.loads(self._path.read_bytes())
-            self._since = {job: float(since) for job, since in stored.items()}
-        except FileNotFoundError:
-            pass
-        except (OSError, ValueError, TypeError, AttributeError) as error:
-            self._log.error("record_times_not_read", error=str(error))
 
     def follow(
         self,
@@ -56,17 +47,13 @@ class FirstDays:
                 times[job] = inf
         if times != self._since:
             self._since = times
-            run_on_disk(partial(self._save, json.dumps(times).encode()))
+            run_on_disk(
+                partial(FILE.save, self._directory, times, self._log, "record_times_not_saved")
+            )
 
     def waits(self, job: str, plan: RecordPlan, now: float) -> bool:
         """Tell whether the vehicle has followed a job's plan for less than its ``wait_seconds``."""
         return plan.wait_seconds > 0 and now < self._since.get(job, -inf) + plan.wait_seconds
-
-    def _save(self, content: bytes) -> None:
-        try:
-            write_whole(self._path, (content,))
-        except StoreError as error:
-            self._log.error("record_times_not_saved", error=str(error))
 
 
 def _needs_new_files(before: RecordPlan | None, plan: RecordPlan) -> bool:

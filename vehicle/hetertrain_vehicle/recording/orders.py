@@ -12,11 +12,11 @@ from hetertrain._data.live.table import SignalsHeard, SignalTable
 from hetertrain_core.base.errors import FrameError, StoreError
 from hetertrain_core.base.logging import Logger
 from hetertrain_core.link.host import REAL_HOST, Host
-from hetertrain_core.protocol.frames import carries, pack, unpack_as
+from hetertrain_core.protocol.frames import carries, unpack_as
 from hetertrain_core.protocol.messages import Assignment, WantedJob
 from hetertrain_core.protocol.private import PRIVATE_NEED
 from hetertrain_core.protocol.rules.recording import RecordingStatus, RecordPlan, RecordPlans
-from hetertrain_core.storage.files import write_whole
+from hetertrain_core.storage.records import FrameFile
 from hetertrain_vehicle.part import Part, WantedSignals, WriteFile
 from hetertrain_vehicle.recording import ERASED
 from hetertrain_vehicle.recording.first_days import FirstDays
@@ -43,7 +43,7 @@ class RecordOrders(Part):
         """Load the stored order. ``settings`` must be the owner's, without an assigned job."""
         self._settings, self._log, self._host = settings, log, host
         self._erased = settings.recordings_directory / ERASED
-        self._order = Assignment(node=settings.node, number=0)
+        self._file = FrameFile[Assignment](FILE, Assignment(node=settings.node, number=0))
         self._recorder: Recorder | None = None
         self._first_days = FirstDays(settings.directory, log)
         self._statuses: dict[str, RecordingStatus] = {}
@@ -54,12 +54,7 @@ class RecordOrders(Part):
         """The signals that are being recorded."""
         self.rates: set[float] = set()
         """The sampling rates of the active plans, in Hz."""
-        try:
-            self._read(unpack_as(Assignment, (settings.directory / FILE).read_bytes()))
-        except FileNotFoundError:
-            pass
-        except (OSError, FrameError) as error:
-            self._log.error("record_plan_not_read", error=str(error))
+        self._read(self._file.load(settings.directory, log, "record_plan_not_read"))
 
     def start(self, job: str) -> None:
         """Begin to record, before a task of the present ``job`` runs.
@@ -114,13 +109,8 @@ class RecordOrders(Part):
         # The times are saved first, because a stored plan without a time would not wait.
         self._first_days.follow(before, self.plans, self._host.wall_seconds(), run_on_disk)
         if is_kept:
-            run_on_disk(partial(self._save, self._order))
-
-    def _save(self, order: Assignment) -> None:
-        try:
-            write_whole(self._settings.directory / FILE, (pack(order),))
-        except StoreError as error:
-            self._log.error("record_plan_not_saved", error=str(error))
+            folder = self._settings.directory
+            run_on_disk(partial(self._file.save, folder, order, self._log, "record_plan_not_saved"))
 
     def _read(self, order: Assignment) -> None:
         self._order, plans = order, {}

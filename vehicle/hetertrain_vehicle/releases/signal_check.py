@@ -5,21 +5,20 @@ restarts, which signals were present when the source was last active.
 """
 
 import math
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
+from copy import deepcopy
+from dataclasses import dataclass, field
 from pathlib import Path
 
-from pydantic import BaseModel
-
 from hetertrain._data.live.table import SignalsHeard, as_number
-from hetertrain_core.base.errors import SignalError, StoreError
+from hetertrain_core.base.errors import SignalError
 from hetertrain_core.protocol.signals.declaration import SignalInput
 from hetertrain_core.protocol.signals.units import conversion
 from hetertrain_core.releases.release import LACKS_SIGNAL
 from hetertrain_core.releases.standing import NO_REASON, ReasonCode, Why
-from hetertrain_core.storage.files import write_whole
+from hetertrain_core.storage.records import RecordFile
+from hetertrain_vehicle.part import WriteFile
 
-FILE = "delivered.json"
 SETTLE_SECONDS = 3.0
 """A source gets this long to deliver a signal that it was just asked for."""
 FORGET_SECONDS, ABSENT_SECONDS = 10.0, 60.0
@@ -31,22 +30,25 @@ _STEP_SECONDS_MAX = 2.0
 """The most that one report adds to the source's active time, so that a silence adds little."""
 
 
-class _Memory(BaseModel, defer_build=True):
-    units: dict[str, str] = {}
+@dataclass(slots=True)
+class _Memory:
+    units: dict[str, str] = field(default_factory=dict)
     """The signals that are present, with their units."""
-    passed: list[str] = []
+    passed: list[str] = field(default_factory=list)
     """The releases whose signals were all present at some time since their offer."""
+
+
+FILE = RecordFile[_Memory]("delivered.json", _Memory())
+"""A failure to read or write it is not logged, because the next drive tells the same."""
 
 
 class SignalCheck:
     """Knows which signals a vehicle has. The agent's thread owns it, except for ``on_signals``."""
 
-    def __init__(self, directory: Path, run_on_disk: Callable[[Callable[[], None]], None]) -> None:
-        self._path, self._run_on_disk = directory / FILE, run_on_disk
-        self._memory = _Memory()
-        with suppress(OSError, ValueError):
-            self._memory = _Memory.model_validate_json(self._path.read_bytes())
-        self._saved = self._memory.model_dump_json()
+    def __init__(self, directory: Path, run_on_disk: WriteFile) -> None:
+        self._directory, self._run_on_disk = directory, run_on_disk
+        self._memory = FILE.load(directory)
+        self._saved = deepcopy(self._memory)
         self._stated_units: Mapping[str, str] = {}
         self._problems: Mapping[str, str] = {}
         self._missed: dict[str, float] = {}
@@ -74,13 +76,9 @@ class SignalCheck:
                 self._missed[name] = self._missed.get(name, 0.0) + seconds
                 if self._missed[name] > FORGET_SECONDS or name in self._problems:
                     units.pop(name, None)
-        if (text := self._memory.model_dump_json()) != self._saved:
-            self._saved = text
-            self._run_on_disk(self._save)
-
-    def _save(self) -> None:
-        with suppress(StoreError):  # The next drive tells the same.
-            write_whole(self._path, (self._saved.encode(),))
+        if self._memory != self._saved:
+            self._saved = deepcopy(self._memory)
+            self._run_on_disk(lambda: FILE.save(self._directory, self._saved))
 
     def check(self, release: str, declared: SignalInput) -> tuple[Why, bool]:
         """Return what is wrong with a release's signals, if anything, and whether it must wait.

@@ -9,13 +9,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from hetertrain_core.base.errors import CredentialError, FrameError, StoreError
+from hetertrain_core.base.errors import CredentialError, StoreError
 from hetertrain_core.base.logging import Logger
 from hetertrain_core.link.held_orders import is_authentic
-from hetertrain_core.protocol.frames import carries, pack, unpack_as
+from hetertrain_core.protocol.frames import carries
 from hetertrain_core.protocol.messages import Assignment
 from hetertrain_core.releases.messages import Publishers
-from hetertrain_core.storage.files import write_whole
+from hetertrain_core.storage.records import FrameFile
 from hetertrain_vehicle.releases.trust import keep_publishers
 from hetertrain_vehicle.settings import VehicleSettings
 
@@ -27,15 +27,9 @@ class StoredAssignment:
 
     def __init__(self, settings: VehicleSettings, log: Logger) -> None:
         self._settings, self._log = settings, log
-        self._path = settings.directory / FILE
+        self._file = FrameFile[Assignment](FILE, Assignment(node=settings.node, number=0))
         self._is_saved = True
-        self.order = Assignment(node=settings.node, number=0)
-        try:
-            self.order = unpack_as(Assignment, self._path.read_bytes())
-        except FileNotFoundError:
-            pass
-        except (OSError, FrameError) as error:
-            self._log.error("jobs_not_read", error=str(error))
+        self.order = self._file.load(settings.directory, log, "jobs_not_read")
 
     @property
     def is_held(self) -> bool:
@@ -73,7 +67,7 @@ class StoredAssignment:
 
     def _save(self, order: Assignment) -> None:
         try:
-            write_whole(self._path, (pack(order),))
+            self._file.write(self._settings.directory, order)
         except StoreError as error:
             self._is_saved = False
             self._log.error("jobs_not_kept", error=str(error))

@@ -12,13 +12,16 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import date, datetime
 from pathlib import Path
-from typing import Any
+from typing import Annotated
+
+from pydantic import BeforeValidator
 
 from hetertrain_core.base.errors import StoreError
 from hetertrain_core.base.logging import Logger
 from hetertrain_core.base.reasons import Code, Coded
 from hetertrain_core.storage.counts import CLOCK_SET, DAY, MONTH, CountsFile, turn_to
 from hetertrain_core.storage.database import used_bytes
+from hetertrain_core.storage.records import RecordFile
 from hetertrain_core.storage.store import Store
 from hetertrain_vehicle.rules.allowance import RESERVE_SHARE, Allowance, Transfers
 
@@ -54,6 +57,27 @@ class BudgetLimits:
     """Whether ``disk_mib`` covers scratch, and all else whose size depends on the data."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Counts:
+    """What a node has used. The last month and the last day are the present ones."""
+
+    months: dict[str, dict[str, int]]
+    """Each month's bytes by type of link."""
+    days: dict[str, float]
+    """Each day's processor seconds."""
+
+
+def _by_period(plain: object) -> object:
+    """Convert the first release's counts, which were only those of the present month and day."""
+    match plain:
+        case {"month": str(month), "bytes": num_bytes, "day": str(day), "processor_seconds": used}:
+            return {"months": {month: num_bytes}, "days": {day: used}}
+    return plain
+
+
+_RECORD = RecordFile[Annotated[_Counts, BeforeValidator(_by_period)]](FILE, _Counts({}, {}))
+
+
 class BudgetLedger:
     """Counts what one node uses; one thread owns it."""
 
@@ -61,10 +85,9 @@ class BudgetLedger:
         """Go on from the count in ``directory``; one that cannot be read starts at 0."""
         self._directory = directory
         self._limits = limits
-        self._months: dict[str, dict[str, int]] = {}
-        """Bytes by type of link; the last month is the present one. So are days."""
-        self._days: dict[str, float] = {}
-        """Processor seconds."""
+        self._file = CountsFile(_RECORD, directory, log)
+        self._counts = self._file.load()
+        self._months, self._days = self._counts.months, self._counts.days
         self._disk_mib = 0.0
         self._disk_at = -math.inf
         self._allowances = {
@@ -72,19 +95,6 @@ class BudgetLedger:
             for kind, limit in limits.megabytes_per_month.items()
         }
         self._unsaved_share = 0.0
-        self._file = CountsFile(directory / FILE, log)
-        self._file.load(self._take_up)
-
-    def _take_up(self, plain: dict[str, Any]) -> None:
-        if "month" in plain:  # The first release kept the present ones only.
-            months = {plain["month"]: plain["bytes"]}
-            plain = {"months": months, "days": {plain["day"]: plain["processor_seconds"]}}
-        days = {day: float(seconds) for day, seconds in plain["days"].items()}
-        self._months = {
-            month: {kind: int(count) for kind, count in counts.items()}
-            for month, counts in plain["months"].items()
-        }
-        self._days = days
 
     def count_bytes(self, network: str, num_bytes: int, wall: datetime) -> None:
         """Count bytes that crossed a link of this type."""
@@ -220,8 +230,7 @@ class BudgetLedger:
         is_urgent = self._unsaved_share >= UNSAVED_SHARE
         if is_urgent:
             self._unsaved_share = 0.0
-        counts = {"months": self._months, "days": self._days}
-        self._file.save(counts, now, store, is_urgent=is_urgent)
+        self._file.save(self._counts, now, store, is_urgent=is_urgent)
 
 
 def _covers(kind: str, network: str) -> bool:

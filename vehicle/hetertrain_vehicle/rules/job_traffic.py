@@ -1,13 +1,12 @@
 """Counts one job's bytes in the month, for ``pacing.budget``, and keeps them over restarts."""
 
-import json
-
 from hetertrain_core.aggregation.pacing.budget import month_of
 from hetertrain_core.learning.recipe import DAY
 from hetertrain_core.link.uplink.received import is_for_evaluation
 from hetertrain_core.protocol.exchanges.planes import Planes
 from hetertrain_core.protocol.frames import carries
 from hetertrain_core.protocol.messages import Chunk
+from hetertrain_core.storage.records import Note
 from hetertrain_core.storage.store import Store
 
 UNSAVED_SHARE = 0.0002
@@ -19,12 +18,11 @@ class JobTraffic:
 
     def __init__(self, store: Store, job: str, link_bytes: int) -> None:
         """``link_bytes`` is what the link has counted before this job."""
-        self._store, self._name, self._link_bytes = store, f"traffic {job}", link_bytes
-        self._since, self._bytes, self.budget_bytes, self.evaluation_bytes = json.loads(
-            store.noted(self._name) or "[0, 0, 0, 0]"
-        )
-        self._training_name = f"training {self._name}"
-        self._training_bytes = int(store.noted(self._training_name) or self._bytes)
+        self._store, self._link_bytes = store, link_bytes
+        self._note = Note[tuple[int, int, int, int]](f"traffic {job}", (0, 0, 0, 0))
+        self._since, self._bytes, self.budget_bytes, self.evaluation_bytes = self._note.read(store)
+        self._training_note = Note[int](f"training traffic {job}", self._bytes)
+        self._training_bytes = self._training_note.read(store)
         """Of versions and updates. It has a note of its own."""
         self._new_training_bytes = 0
         """Those since the last ``count``, which may begin a month."""
@@ -39,7 +37,7 @@ class JobTraffic:
     @property
     def is_mostly_overhead(self) -> bool:
         """Whether versions, updates and evaluations are less than half of this month's bytes."""
-        return bool(2 * (self._training_bytes + self.evaluation_bytes) < self._bytes)
+        return 2 * (self._training_bytes + self.evaluation_bytes) < self._bytes
 
     def on_frame(self, frame: bytes) -> None:
         """Count a received frame towards evaluation or training, if it belongs to either."""
@@ -65,5 +63,5 @@ class JobTraffic:
         is_behind = 0 < UNSAVED_SHARE * budget_bytes < self._bytes - saved_bytes
         if is_behind or (since, budget_bytes) != (self._since, self.budget_bytes):
             self._saved = self._since, self._bytes, self.budget_bytes
-            self._store.note(self._name, json.dumps([*self._saved, self.evaluation_bytes]))
-            self._store.note(self._training_name, str(self._training_bytes))
+            self._note.write(self._store, (*self._saved, self.evaluation_bytes))
+            self._training_note.write(self._store, self._training_bytes)

@@ -26,6 +26,7 @@ from hetertrain_core.base.logging import get_logger
 from hetertrain_core.learning.layout import Array, matches
 from hetertrain_core.storage.files import write_whole
 from hetertrain_core.storage.notes import seal, unseal
+from hetertrain_core.storage.records import RecordFile
 from hetertrain_core.storage.vector_file import SAVE_SECONDS
 from hetertrain_core.storage.writer import DiskJob, WriterThreads, nothing
 from hetertrain_vehicle.trainer.data.batches import ReadPosition
@@ -34,6 +35,8 @@ from hetertrain_vehicle.trainer.own_buffers import loss_weights
 
 STARTS, PERSONAL, POSITION = "starts", "personal.npz", "position.json"
 SCHEDULE, DECLARED = "schedule.json", "declared.msgpack"
+_POSITION = RecordFile[tuple[int, tuple[int, ...], str]](POSITION, (0, (), ""))
+"""The fields of a ``ReadPosition``, and the stamp of the data's files."""
 POSITION_SECONDS_MIN, POSITION_SECONDS_MAX = 1.0, 60.0
 """Between two writes of position or progress; a power cut repeats the steps since the last."""
 _TRAINED_ONLY = "trained_only"
@@ -110,13 +113,11 @@ class TrainerState:
         if self._folder is None:
             return ReadPosition()
         try:
-            batches, marks, saved_stamp = json.loads((self._folder / POSITION).read_bytes())
-            position = ReadPosition(min(max(int(batches), 0), sys.maxsize), tuple(map(int, marks)))
-        except FileNotFoundError:
+            batches, marks, saved_stamp = _POSITION.read(self._folder)
+        except StoreError as error:
+            get_logger().warning("position_unusable", error=str(error))
             return ReadPosition()
-        except (OSError, ValueError, TypeError, OverflowError) as error:
-            get_logger().warning("position_unusable", error=repr(error))
-            return ReadPosition()
+        position = ReadPosition(min(max(batches, 0), sys.maxsize), marks)
         self._position = position if saved_stamp == stamp else position.in_other_data()
         return self._position
 
@@ -124,7 +125,7 @@ class TrainerState:
         """Write the position if it has moved, and that is due."""
         if position != self._position and self._is_due(POSITION, is_last=is_last):
             self._position = position
-            text = json.dumps([position.batches, position.marks, stamp])
+            text = _POSITION.to_json((position.batches, position.marks, stamp))
             self._write(POSITION, text.encode(), "position_not_kept")
 
     def load_progress(self) -> TrainingProgress:

@@ -26,8 +26,8 @@ from hetertrain_bench.learning.month.year_task import (
     pooled_model,
 )
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, IgnitionSpan
-from hetertrain_cloud.store.records.comparison_record import STALE_SECONDS, read_comparison
-from hetertrain_cloud.store.released_file import ReleasedVersions
+from hetertrain_cloud.store.records.comparison_record import COMPARISON_NOTE, STALE_SECONDS
+from hetertrain_cloud.store.supervisor_files import ReleasedVersions
 from hetertrain_core.protocol.rules.recording import AWAITED
 from hetertrain_lab.sim.ignition import ScheduledVehicle
 from hetertrain_lab.sim.processes import VehicleProcess
@@ -169,7 +169,7 @@ class YearFleet(SimulatedFleet):
 
     def _beats_release(self, best: int) -> bool:
         """Read the comparison that the aggregator has stored, as the control plane does."""
-        comparison = read_comparison(self.cloud.driver.versions.history)
+        comparison = COMPARISON_NOTE.read(self.cloud.driver.versions.history)
         if comparison is None or comparison.best != best:
             return False
         released = comparison.of(self.releases[-1].version)

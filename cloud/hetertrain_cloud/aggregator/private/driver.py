@@ -5,7 +5,6 @@ holder sees it, and a sum before its version goes out. The plan belongs to the j
 rollback or a restore goes on with what is left of its budget.
 """
 
-import json
 import secrets
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import asdict, replace
@@ -421,7 +420,7 @@ class PrivateJobDriver:
         elif is_overdue or self._relaxed != batches.opened:  # It walks over the fleet.
             self._relaxed = batches.opened
             if batches.relax(is_overdue=is_overdue):
-                self.store.note(LEAD_NOTE, str(batches.lead))
+                LEAD_NOTE.write(self.store, batches.lead)
 
     def _count_blanks(self, batches: ReportBatches, now: float) -> int:
         """Return how many blank batches to open in place of an overdue one.
@@ -504,7 +503,7 @@ class PrivateJobDriver:
             batches.num_blank += not members
             batches.joined((each.key[0] for each in members), number)
             self.timetable.begin_batch(now)
-            self.store.note(SPENT_NOTE, json.dumps([batches.opened, batches.most_reports]))
+            SPENT_NOTE.write(self.store, (batches.opened, batches.most_reports))
         closed = ClosedBatch(
             number=0 if answer is None else number,
             members=tuple((*each.key, tag_of(each.report)) for each in members),

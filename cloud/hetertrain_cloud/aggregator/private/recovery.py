@@ -1,6 +1,5 @@
 """Recovers the newest version and the batches of a private job from its folder."""
 
-import json
 from collections import Counter
 from dataclasses import replace
 from typing import Any
@@ -18,9 +17,12 @@ from hetertrain_core.privacy.plan import PrivacyPlan
 from hetertrain_core.protocol.model import Checkpoint, Model
 from hetertrain_core.protocol.private import PRIVATE
 from hetertrain_core.storage.inbox import Inbox
+from hetertrain_core.storage.records import Note
 from hetertrain_core.storage.store import Store
 
-SPENT_NOTE, LEAD_NOTE, RUN_NOTE = "privacy spent", "privacy lead", "run"
+SPENT_NOTE = Note[tuple[int, int]]("privacy spent", (0, 0))
+"""How many batches were opened, and the most reports that one vehicle has sent."""
+LEAD_NOTE, RUN_NOTE = Note[int]("privacy lead", 0), "run"
 
 
 def snapshot(privacy: PrivacyOptions, run_id: str) -> dict[str, Any]:
@@ -72,7 +74,7 @@ def recover_batches(
     """Return a plan's batches, the results of their checks, and the id of the chosen batch's record
     or 0. Records that are of no more use are deleted.
     """
-    opened, most_reports = json.loads(store.noted(SPENT_NOTE) or "[0, 0]")
+    opened, most_reports = SPENT_NOTE.read(store)
     counts = Counter(node for each in journal.closed for node, _, _ in each.members)
     batches = ReportBatches(  # The note or the journal may have been damaged.
         plan,
@@ -81,7 +83,7 @@ def recover_batches(
         most_reports=max([most_reports, *counts.values()]),
         planned=privacy.vehicles or 0,
         num_blank=sum(each.number > 0 and not each.members for each in journal.closed),
-        lead=int(store.noted(LEAD_NOTE) or 0),
+        lead=LEAD_NOTE.read(store),
     )
     for closed in journal.closed:
         batches.joined((node for node, _, _ in closed.members), closed.number)

@@ -12,16 +12,17 @@ By 2, hostile vehicles that spoil all their batches never get an honest one excl
 they are. By 3, neither does a single one, whatever it does.
 """
 
-import json
 from collections.abc import Iterable, Iterator
 
 from hetertrain_cloud.aggregator.private.batches import ReportBatches
 from hetertrain_cloud.aggregator.private.journal import ClosedBatch
 from hetertrain_core.base.text import first_of
+from hetertrain_core.storage.records import Note
 from hetertrain_core.storage.store import Store
 
 DROPPED_MIN, ALONE_MIN = 3, 2
-_NOTE = "privacy checks"
+_NOTE = Note[tuple[dict[int, bool], dict[str, str]]]("privacy checks", ({}, {}))
+"""Whether each batch has passed, by its number, and why each excluded vehicle was excluded."""
 
 
 class Spoilers:
@@ -30,29 +31,27 @@ class Spoilers:
     def __init__(self, store: Store, batches: ReportBatches, closed: Iterable[ClosedBatch]) -> None:
         """Count the journal's batches again. One whose result is not noted says nothing."""
         self._store, self._batches = store, batches
-        self._results: dict[str, bool]
-        """By a batch's number, whether it has passed."""
-        self._results, batches.excluded = json.loads(store.noted(_NOTE) or "[{}, {}]")
+        self._results, batches.excluded = _NOTE.read(store)
         self._dropped: dict[int, frozenset[str]] = {}
         """The members of each dropped batch."""
         self._streaks: dict[str, list[int]] = {}
         """By vehicle, its dropped batches since the last one that passed."""
         self._passed: set[str] = set()
         for each in closed:
-            if str(each.number) in self._results:
+            if each.number in self._results:
                 self._count(each)
 
     def judge(self, closed: ClosedBatch, *, has_passed: bool) -> list[str]:
         """Note a batch's result, in its transaction; return the vehicles that it gets excluded."""
-        self._results[str(closed.number)] = has_passed
+        self._results[closed.number] = has_passed
         self._count(closed)
         self._batches.excluded |= (found := dict(self._find()))
-        self._store.note(_NOTE, json.dumps([self._results, self._batches.excluded]))
+        _NOTE.write(self._store, (self._results, self._batches.excluded))
         return list(found)
 
     def _count(self, closed: ClosedBatch) -> None:
         nodes = frozenset(node for node, _, _ in closed.members)
-        if self._results[str(closed.number)]:
+        if self._results[closed.number]:
             self._passed |= nodes
             for node in nodes:
                 self._streaks.pop(node, None)

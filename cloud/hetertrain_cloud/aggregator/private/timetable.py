@@ -3,18 +3,18 @@
 It counts only the time in which the job's aggregator runs and may invite, so no pause ends a job.
 """
 
-import json
 from math import inf
 
 from hetertrain_cloud.schemas.options.job_options import DEADLINE_DAYS
 from hetertrain_core.aggregation.pacing.turns import STUCK_SECONDS
+from hetertrain_core.storage.records import Note
 from hetertrain_core.storage.store import Store
 
 DAY_SECONDS = 86_400.0
 PATIENCE_SECONDS_MAX = DAY_SECONDS / 2
 SAVE_SECONDS = 600.0
 """A crash puts the deadline off by this much at most."""
-_NOTE = "privacy clock"
+_NOTE = Note[tuple[float, float, bool] | None]("privacy clock", None)
 
 
 class Timetable:
@@ -24,10 +24,10 @@ class Timetable:
         """``days``: the job's ``deadline_days``. Without them, a job gets the default only if it
         ``is_new`` when it first has a clock: one that began without a deadline keeps none.
         """
-        noted = json.loads(store.noted(_NOTE) or "null") or (0.0, 0.0, is_new)
-        self._store, self._has_default = store, bool(noted[2])
-        self._ran, self._batch_began = float(noted[0]), float(noted[1])
-        """Seconds of the job's clock: at this start, and when the open batch began."""
+        self._store = store
+        self._ran, self._batch_began, self._has_default = _NOTE.read(store) or (0.0, 0.0, is_new)
+        """The job's clock at this start and when the open batch began, in seconds, and whether
+        the job gets the default deadline."""
         days = days or (DEADLINE_DAYS if self._has_default else None)
         self.seconds = inf if days is None else days * DAY_SECONDS
         """How long the job may run."""
@@ -78,8 +78,7 @@ class Timetable:
     def save(self, now: float) -> None:
         """Note how long the job has run, if the clock runs."""
         if self._origin < inf:
-            noted = self._elapsed(now), self._batch_began, self._has_default
-            self._store.note(_NOTE, json.dumps(noted))
+            _NOTE.write(self._store, (self._elapsed(now), self._batch_began, self._has_default))
             times = now + SAVE_SECONDS, self.opens_at, self.overdue_at, self.closes_at, self.ends_at
             self.wakes_at = min(each for each in times if each > now)
 

@@ -25,8 +25,8 @@ from hetertrain_cloud.control.queries.job_results import JobResults
 from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_cloud.schemas.system import Severity
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_cloud.store.records.batch_norm_record import FIT_NOTE, read_fit
-from hetertrain_cloud.store.records.mismatch_record import MISMATCH_NOTE, Mismatch
+from hetertrain_cloud.store.records.batch_norm_record import FIT_NOTE
+from hetertrain_cloud.store.records.mismatch_record import MISMATCH_NOTE
 from hetertrain_cloud.text.refusal_help import explanation
 from hetertrain_core.aggregation.newest_work import STATE_COPIED
 from hetertrain_core.base.errors import StoreError
@@ -235,7 +235,7 @@ def _worsening(plane: ControlPlane, job: Job) -> Iterator[Alert]:
 
 def mismatch_alerts(job: str, history: JobHistory, now: datetime) -> Iterator[Alert]:
     """Say that a job has lately gone back to a verified version when it started."""
-    if (found := Mismatch.read(history.notes([MISMATCH_NOTE]).get(MISMATCH_NOTE))) is not None:
+    if (found := MISMATCH_NOTE.read(history)) is not None:
         since = datetime.fromtimestamp(found.at, UTC)
         if now - since < MISMATCH:
             text = f"When {job} restarted, {found.text}."
@@ -244,7 +244,7 @@ def mismatch_alerts(job: str, history: JobHistory, now: datetime) -> Iterator[Al
 
 def misfit_alerts(job: str, history: JobHistory) -> Iterator[Alert]:
     """Say that a job's fixed BatchNorm statistics are far from most vehicles' data."""
-    if (fit := read_fit(history.notes([FIT_NOTE]).get(FIT_NOTE))) is not None and fit.misfit:
+    if (fit := FIT_NOTE.read(history)) is not None and fit.misfit:
         text = f"The fixed BatchNorm statistics of {job} do not fit its vehicles: {fit.misfit}."
         advice = CATALOGUE["batch_norm_misfit"].advice.replace("JOB", job)
         yield raised("batch_norm_misfit", text, name=job, advice=advice)

@@ -15,9 +15,9 @@ from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.schemas.evaluations import ComparedShown, ComparisonShown, DriftShown
 from hetertrain_cloud.store.records.code_record import code_at
 from hetertrain_cloud.store.records.comparison_record import (
+    COMPARISON_NOTE,
     Compared,
     ModelComparison,
-    read_comparison,
 )
 from hetertrain_cloud.text.comparison_text import verdict_text
 from hetertrain_cloud.text.figure_text import number
@@ -62,7 +62,7 @@ def standings_of(stores: Stores, job: Job, *, is_diverging: bool) -> Standings |
     If the job ``is_diverging`` too, the advice on drift follows on from the advice on that.
     """
     history = stores.history(job.name)
-    comparison = read_comparison(history)
+    comparison = COMPARISON_NOTE.read(history)
     if comparison is None or (headline := job_headline(stores, job).applied) is None:
         return None
     with stores.database.read() as transaction:

@@ -18,8 +18,6 @@ from hetertrain_cloud.store.suspects import (
     SUSPECTS_NOTE,
     OwnRollback,
     Suspect,
-    read_rollbacks,
-    read_suspects,
 )
 from hetertrain_cloud.text.figure_text import number
 from hetertrain_core.evaluation.outliers import OutlierEvidence
@@ -43,11 +41,11 @@ def outliers(stores: Stores, job: Job) -> list[Outlier]:
     given = job.specification
     if not given.get("evaluate_on_nodes") or given.get("outliers") == "ignore":
         return []
-    notes = stores.history(job.name).notes([SUSPECTS_NOTE, ROLLBACKS_NOTE])
+    history = stores.history(job.name)
     # A completed job has no further round to confirm what its last one found.
     named = {
         node: each
-        for node, each in read_suspects(notes.get(SUSPECTS_NOTE)).items()
+        for node, each in SUSPECTS_NOTE.read(history).items()
         if each.is_named or (each.num_differing and job.state == "completed")
     }
     if not named:
@@ -55,11 +53,11 @@ def outliers(stores: Stores, job: Job) -> list[Outlier]:
     with stores.database.read() as transaction:
         query = select(Node.name).where(Node.name.in_(named), Node.state != "active")
         gone = {*transaction.scalars(query), *(job.excluded or ()), *(job.included or ())}
-    start = model_start(stores.history(job.name))
+    start = model_start(history)
     versions = {each for each in kept(stores.models(job.name)) if each >= start}
     versions = ancestry_of(stores, job).surviving(versions)
     versions -= rolled_back_versions(stores.database, job)
-    rollbacks = read_rollbacks(notes.get(ROLLBACKS_NOTE))
+    rollbacks = ROLLBACKS_NOTE.read(history)
     caused = {node: each for each in rollbacks if each.version for node in each.nodes}
     return [
         _outlier(job.name, node, named[node], versions, caused.get(node))

@@ -13,7 +13,7 @@ from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.store.ancestry import Ancestry, read_ancestry
 from hetertrain_cloud.store.best_again import choose_again
 from hetertrain_cloud.store.history import HistoryError
-from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, read_rollbacks
+from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE
 
 
 def ancestry_of(stores: Stores, job: Job) -> Ancestry:
@@ -44,10 +44,10 @@ def audit_own_rollbacks(stores: Stores) -> None:
         jobs = transaction.scalars(select(Job).where(Job.wanted == "running")).all()
     for job in jobs:
         try:
-            note = stores.history(job.name).notes([ROLLBACKS_NOTE]).get(ROLLBACKS_NOTE)
+            rollbacks = ROLLBACKS_NOTE.read(stores.history(job.name))
         except HistoryError:
             continue
-        for each in read_rollbacks(note):
+        for each in rollbacks:
             if each.version is not None and _is_new(job, each.version):
                 with stores.change("aggregator") as change:
                     if _is_new(row := change.find(Job, job.name), each.version):

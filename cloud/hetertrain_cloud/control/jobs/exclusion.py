@@ -21,7 +21,7 @@ from hetertrain_cloud.control.nodes.enrolment import CERTIFICATE_LIFETIME
 from hetertrain_cloud.control.nodes.share import STORED, Share
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.store.records.code_record import model_start
-from hetertrain_cloud.store.suspects import SUSPECTS_NOTE, read_suspects
+from hetertrain_cloud.store.suspects import SUSPECTS_NOTE
 from hetertrain_core.protocol.exclusions import Exclusions
 from hetertrain_core.protocol.messages import GATEWAY_ROLE
 
@@ -85,7 +85,7 @@ def sound_version(stores: Stores, job: str, node: str) -> int | None:
     start = model_start(history)
     if (first := history.first_contribution(node, start)) is None:
         return None
-    suspect = read_suspects(history.notes([SUSPECTS_NOTE]).get(SUSPECTS_NOTE)).get(node)
+    suspect = SUSPECTS_NOTE.read(history).get(node)
     last = max(first - 1, (suspect and suspect.sound_version) or 0)
     ancestry = ancestry_of(stores, stores.database.find(Job, job))
     surviving = ancestry.surviving(kept(stores.models(job)))

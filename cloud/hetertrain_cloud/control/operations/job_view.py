@@ -62,7 +62,7 @@ from hetertrain_cloud.store.history import (
     JobHistory,
     noted_newest,
 )
-from hetertrain_cloud.store.records.batch_norm_record import STATUS_NOTE, read_status
+from hetertrain_cloud.store.records.batch_norm_record import STATUS_NOTE
 from hetertrain_cloud.store.records.code_record import code_at, model_start
 from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord
 from hetertrain_cloud.text.class_failures import offset_warnings
@@ -174,7 +174,7 @@ def _shown(plane: ControlPlane, stores: Stores, job: Job, *, is_listed: bool) ->
         best=top,
         unsaved_best=evaluation_shown(_unsaved_best(history, headline, top) if status else None),
         batch_norm=_batch_norm(history),
-        discarded_updates=int(history.notes([DISCARDED_NOTE]).get(DISCARDED_NOTE) or 0),
+        discarded_updates=DISCARDED_NOTE.read(history),
         code_since=code_at(history).first_version,
         released=list(dict.fromkeys(each.version for each in used if each.state != Phase.SHADOW)),
         releases_in_use=[each.name for each in used],
@@ -274,7 +274,7 @@ def _unsaved_best(
 
 
 def _batch_norm(history: JobHistory) -> BatchNormShown | None:
-    status = read_status(history.notes([STATUS_NOTE]).get(STATUS_NOTE))
+    status = STATUS_NOTE.read(history)
     return None if status is None else BatchNormShown(fixed_at=status.fixed_at, text=status.text)
 
 

@@ -33,7 +33,7 @@ from hetertrain_cloud.schemas.versions import (
     VersionWithContributions,
 )
 from hetertrain_cloud.store.history import time_of
-from hetertrain_cloud.store.records.code_record import CodeRecord, code_among, code_records
+from hetertrain_cloud.store.records.code_record import CODES_NOTE, CodeRecord, code_among
 from hetertrain_cloud.store.records.evaluation_record import EvaluationRecord
 from hetertrain_cloud.store.records.privacy_record import VersionPrivacy
 from hetertrain_cloud.text import evaluation_text
@@ -56,7 +56,7 @@ def page(
     items, next_cursor = page_of(rows, limit, lambda row: int(row["version"]))
     records = history.evaluations(row["version"] for row in items)
     costs = history.costs(row["version"] for row in items)
-    task = partial(_task, job, code_records(history))
+    task = partial(_task, job, CODES_NOTE.read(history))
     shown = (_version(job, history, row, having, top, records, costs) | task(row) for row in items)
     return Page(items=list(map(VersionShown.model_validate, shown)), next_cursor=next_cursor)
 
@@ -70,7 +70,7 @@ def details(stores: Stores, name: str, version: int) -> VersionWithContributions
         raise not_found("version", version)
     records, costs = history.evaluations([version]), history.costs([version])
     shown = _version(job, history, row, kept(models), history.best(), records, costs)
-    shown |= _task(job, code_records(history), row)
+    shown |= _task(job, CODES_NOTE.read(history), row)
     shown["coverage"], _ = coverage_of(stores, job, version)
     total = sum(weight for *_, weight in row["contributions"])
     contributions = [

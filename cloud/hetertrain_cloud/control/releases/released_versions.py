@@ -11,7 +11,7 @@ from hetertrain_cloud.control.releases.create.lineage import line_of, parent_of
 from hetertrain_cloud.control.releases.production_error import degraded_jobs
 from hetertrain_cloud.control.releases.rollout.rollout_state import LAST_PLACE
 from hetertrain_cloud.decisions.lifecycle import ENDED, OFFERED, Phase
-from hetertrain_cloud.store.released_file import ReleasedVersions
+from hetertrain_cloud.store.supervisor_files import ReleasedVersions
 
 
 def releases_of(transaction: Transaction, job: Job) -> Sequence[Release]:

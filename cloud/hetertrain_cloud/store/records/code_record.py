@@ -4,14 +4,11 @@ The control plane numbers a job's codes from 0, and knows the task of each. A jo
 never changed has no note.
 """
 
-import json
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_core.storage.store import Store
-
-CODES_NOTE = "codes"
+from hetertrain_core.storage.records import Note
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,25 +31,19 @@ class CodeRecord:
     code: JobCode
 
 
-def code_records(history: JobHistory) -> list[CodeRecord]:
-    """Return the changes of a job's code, oldest first."""
-    noted = json.loads(history.notes([CODES_NOTE]).get(CODES_NOTE, "[]"))
-    return [CodeRecord(each["first_version"], JobCode(**each["code"])) for each in noted]
-
-
-def note_codes(store: Store, records: Sequence[CodeRecord]) -> None:
-    """Write all changes of a job's code, in the transaction that adds the last one's versions."""
-    store.note(CODES_NOTE, json.dumps([asdict(each) for each in records]))
+CODES_NOTE = Note[list[CodeRecord]]("codes", [])
+"""The changes of a job's code, oldest first. It is written in the transaction that adds the last
+change's versions."""
 
 
 def code_at(history: JobHistory, version: int | None = None) -> CodeRecord:
     """Return the record of a version's code; None: of the present code."""
-    return code_among(code_records(history), version)
+    return code_among(CODES_NOTE.read(history), version)
 
 
 def model_start(history: JobHistory) -> int:
     """Return the first version of a job's present model, which a new generation begins."""
-    records = code_records(history)
+    records = CODES_NOTE.read(history)
     generation = records[-1].code.generation if records else 0
     if not generation:
         return 0
@@ -69,6 +60,6 @@ def is_untrained(history: JobHistory, version: int) -> bool:
 
 
 def code_among(records: Sequence[CodeRecord], version: int | None) -> CodeRecord:
-    """As ``code_at``, with the result of ``code_records``."""
+    """As ``code_at``, with the content of ``CODES_NOTE``."""
     found = [e for e in records if version is None or e.first_version <= version]
     return found[-1] if found else CodeRecord(0, JobCode())

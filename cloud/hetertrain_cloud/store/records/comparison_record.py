@@ -5,13 +5,10 @@ It names no node, so erasing a vehicle leaves it as it is.
 
 from dataclasses import dataclass
 
-from pydantic import TypeAdapter
-
 from hetertrain_cloud.decisions.divergence import FleetScore
-from hetertrain_cloud.store.history import JobHistory
 from hetertrain_core.evaluation.comparison import Gain
+from hetertrain_core.storage.records import Note
 
-COMPARISON_NOTE = "comparison"
 STALE_SECONDS = 14 * 86_400.0
 """An older comparison says too little about the present data to justify a release."""
 
@@ -52,19 +49,5 @@ class ModelComparison:
         return next((each for each in self.models if each.version == version), None)
 
 
-_COMPARISON = TypeAdapter(ModelComparison)
-
-
-def write_comparison(comparison: ModelComparison) -> str:
-    """Return the text of the note ``COMPARISON_NOTE``."""
-    return _COMPARISON.dump_json(comparison).decode()
-
-
-def parse_comparison(text: str | None) -> ModelComparison | None:
-    """Return the comparison in that note; None: the note is missing or was cleared."""
-    return _COMPARISON.validate_json(text) if text else None
-
-
-def read_comparison(history: JobHistory) -> ModelComparison | None:
-    """Return a job's newest complete comparison; None: it has none."""
-    return parse_comparison(history.notes([COMPARISON_NOTE]).get(COMPARISON_NOTE))
+COMPARISON_NOTE = Note[ModelComparison | None]("comparison", None)
+"""The job's newest complete comparison."""

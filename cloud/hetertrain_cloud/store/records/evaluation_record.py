@@ -4,10 +4,17 @@ from dataclasses import dataclass
 from typing import Literal
 
 from hetertrain_core.evaluation.evaluation import Summary
+from hetertrain_core.evaluation.messages import Candidate
+from hetertrain_core.storage.records import Note
 
 Source = Literal["cloud", "nodes"]
 ENTRIES_KEPT = 4
 """The newest candidates keep their files and take late answers, beside the incumbent."""
+ROUNDS_NOTE = Note[tuple[int | None, int | None, list[tuple[Candidate, str, float, bool]]]](
+    "rounds", (None, None, [])
+)
+"""The challenger's version, the incumbent's, and the entries of the evaluation on nodes. An entry
+has its candidate, its digest, when it was requested, and whether it is complete."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,10 +1,13 @@
 """The headline metric as a job's aggregator has stored it."""
 
-import json
 from dataclasses import dataclass
+from typing import Annotated, Any
+
+from pydantic import BeforeValidator
 
 from hetertrain_core.evaluation.evaluation import Direction, Headline
 from hetertrain_core.evaluation.names import direction_of
+from hetertrain_core.storage.records import Note
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,17 +31,15 @@ class NotedHeadline:
         """Tell whether the best version on disk was chosen by this headline."""
         return (self.name, self.direction) == (headline.name, headline.direction)
 
-    def to_note(self) -> str:
-        """Return the text to store."""
-        return json.dumps({"name": self.name, "direction": self.direction})
 
-
-def read_headline(note: str | None) -> NotedHeadline | None:
-    """Read a job's note; None: it has none."""
-    if not note:
-        return None
-    found = json.loads(note)
-    name, direction = found["name"], found["direction"]
+def _with_guess(noted: dict[str, Any]) -> dict[str, Any]:
+    """Mark a direction that an earlier release may have guessed."""
+    name, direction = noted["name"], noted["direction"]
     # Up to 0.9.0, a note has a warning, which is empty if an unknown name was maximised by guess.
-    may_be_guessed = "warning" in found and (direction == "max" or bool(found["warning"]))
-    return NotedHeadline(name, direction, may_be_guessed and direction != direction_of(name))
+    may_be_guessed = "warning" in noted and (direction == "max" or bool(noted["warning"]))
+    return noted | {"may_be_guessed": may_be_guessed and direction != direction_of(name)}
+
+
+HEADLINE_NOTE = Note[Annotated[NotedHeadline, BeforeValidator(_with_guess)] | None](
+    "headline", None
+)

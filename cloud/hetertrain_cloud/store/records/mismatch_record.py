@@ -1,9 +1,8 @@
 """The note that a job's journal has replayed to another model than its history names."""
 
-import json
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
-MISMATCH_NOTE = "journal mismatch"
+from hetertrain_core.storage.records import Note
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,15 +16,6 @@ class Mismatch:
     at: float
     """When it was noticed, in seconds since 1970."""
 
-    def note(self) -> str:
-        """Return the text of the note."""
-        return json.dumps(asdict(self))
-
-    @classmethod
-    def read(cls, note: str | None) -> Mismatch | None:
-        """Read what ``note`` wrote; None: there is no note."""
-        return cls(**json.loads(note)) if note else None
-
     @property
     def text(self) -> str:
         """What happened, as a clause for people."""
@@ -33,3 +23,6 @@ class Mismatch:
             f"its journal did not reproduce the published version {self.version}, so it went back "
             f"to version {self.verified} in a new run"
         )
+
+
+MISMATCH_NOTE = Note[Mismatch | None]("journal mismatch", None)

@@ -55,4 +55,4 @@ def note_plan(store: Store, plan: bytes) -> None:
 
 def plan_of(history: JobHistory) -> bytes:
     """Return the signed plan; empty: the job has none."""
-    return base64.b64decode(history.notes([PLAN_NOTE]).get(PLAN_NOTE, ""))
+    return base64.b64decode(history.noted(PLAN_NOTE) or "")

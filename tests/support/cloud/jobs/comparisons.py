@@ -17,7 +17,8 @@ from hetertrain.metrics import Metric
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.evaluation.comparison import Comparisons, ModelResults
 from hetertrain_cloud.store.checkpoints import BEST, EVALUATED, checkpoint_path, write_model
-from hetertrain_cloud.store.history import HEADLINE_NOTE, JobHistory, add_metrics
+from hetertrain_cloud.store.history import JobHistory, add_metrics
+from hetertrain_cloud.store.records.headline_record import HEADLINE_NOTE
 from hetertrain_core.evaluation.evaluation import Headline, Result, summarise
 from hetertrain_core.evaluation.messages import checked
 from hetertrain_core.learning.metrics import check_metrics
@@ -41,9 +42,9 @@ class Rounds:
         self._layout = layout_of(task, model)
         self._vector, self._integers = self._layout.flatten(read_tensors(model))
         note_version(self.directory, 0)
-        self.note(HEADLINE_NOTE, json.dumps(asdict(headline)))
+        self.note(HEADLINE_NOTE.name, json.dumps(asdict(headline)))
 
-    def note(self, name: str, text: str) -> None:
+    def note(self, name: str, text: str, **_options: bool) -> None:
         note_text(self.directory, name, text)
 
     def noted(self, name: str) -> str | None:

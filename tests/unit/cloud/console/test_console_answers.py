@@ -230,7 +230,7 @@ def test_groups_show_an_earlier_models_values_and_mark_those_that_got_worse(benc
 def test_a_versions_page_says_that_a_change_of_code_left_it_without_metrics(bench):
     folder = bench.plane.jobs_directory / "fleet"
     note_version(folder, 5)
-    note_text(folder, CODES_NOTE, json.dumps([{"first_version": 5, "code": {"number": 1}}]))
+    note_text(folder, CODES_NOTE.name, json.dumps([{"first_version": 5, "code": {"number": 1}}]))
     assert re.search("not evaluated.* code", visit(bench, versions.ONE, name="fleet", version="5"))
 
 

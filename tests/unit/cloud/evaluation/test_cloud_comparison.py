@@ -14,8 +14,8 @@ from hetertrain_cloud.evaluation.evaluator import Evaluated, Evaluator
 from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_cloud.store.records.comparison_record import read_comparison
-from hetertrain_cloud.store.released_file import ReleasedVersions, write_released
+from hetertrain_cloud.store.records.comparison_record import COMPARISON_NOTE
+from hetertrain_cloud.store.supervisor_files import RELEASED_FILE, ReleasedVersions
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.evaluation.evaluation import Result
 from hetertrain_core.learning.policy import SYNC_PRESETS, WeightPolicy
@@ -71,7 +71,7 @@ def live(directory, data, *, versions, then=None):
     return SimpleNamespace(
         best=best(directory),
         mae=lambda version: history.measured(version)["mae"],
-        comparison=read_comparison(history),
+        comparison=COMPARISON_NOTE.read(history),
         divergence=judge(history, history.headline(), best(directory)),
     )
 
@@ -112,7 +112,7 @@ def test_a_start_renews_the_best_versions_score_without_a_new_version(tmp_path):
 
 def test_data_that_changes_while_a_job_runs_is_drift_and_no_divergence(tmp_path):
     released = live(tmp_path, summer, versions=3).best
-    write_released(tmp_path, ReleasedVersions((released,), (released,)))
+    RELEASED_FILE.write(tmp_path, ReleasedVersions((released,), (released,)))
 
     job = live(tmp_path, summer, versions=6, then=winter)
 
@@ -124,7 +124,7 @@ def test_data_that_changes_while_a_job_runs_is_drift_and_no_divergence(tmp_path)
 
 
 def test_a_warm_start_that_stands_for_a_release_is_compared_on_the_present_data(tmp_path):
-    write_released(tmp_path, ReleasedVersions((0,)))
+    RELEASED_FILE.write(tmp_path, ReleasedVersions((0,)))
     driver, evaluator = start(tmp_path, summer, found := Queue())
     driver._begin(0.0)
     driver.evaluation.take_cloud(found.get(timeout=60), 0.0)
@@ -132,7 +132,7 @@ def test_a_warm_start_that_stands_for_a_release_is_compared_on_the_present_data(
     driver.evaluation.take_cloud(found.get(timeout=60), 0.0)
     evaluator.stop()
     driver.close(0.0)
-    assert read_comparison(JobHistory(tmp_path)).of(0).gain.share == pytest.approx(0.5)
+    assert COMPARISON_NOTE.read(JobHistory(tmp_path)).of(0).gain.share == pytest.approx(0.5)
 
     job = live(tmp_path, winter, versions=2)
     assert job.comparison.of(0).gain.share == pytest.approx(1 - winter(job.best) / winter(0))

@@ -15,7 +15,7 @@ from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_cloud.store import history
 from hetertrain_cloud.store.checkpoints import metadata_of
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, OwnRollback, write_rollbacks
+from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, OwnRollback
 from hetertrain_core.base.logging import silent_logger
 from hetertrain_core.evaluation.evaluation import Result
 from hetertrain_core.evaluation.messages import EvaluationReport
@@ -164,7 +164,7 @@ def test_a_rollback_to_a_discarded_version_discards_the_training_since_the_first
 def test_an_automatic_rollback_discards_too(job):
     sound, harmed = job.train(5), job.train(1)
     ordered = [OwnRollback(nodes=("odd",), harmed=harmed, to=sound)]
-    job.driver.store.note(ROLLBACKS_NOTE, write_rollbacks(ordered))
+    ROLLBACKS_NOTE.write(job.driver.store, ordered)
 
     job.restart()
 

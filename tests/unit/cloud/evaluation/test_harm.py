@@ -10,7 +10,7 @@ from safetensors.numpy import save_file
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
 from hetertrain_cloud.evaluation.harm import Harm
 from hetertrain_cloud.evaluation.rounds import RoundEntry, Rounds
-from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, OwnRollback, Suspect, write_rollbacks
+from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, OwnRollback, Suspect
 from hetertrain_core.evaluation.evaluation import Headline, Result
 from hetertrain_core.evaluation.messages import Candidate
 from hetertrain_core.evaluation.outliers import OutlierEvidence, Probed, error_ratio
@@ -193,7 +193,7 @@ def test_the_service_rolls_back_without_ending_and_keeps_its_nodes(tmp_path):
         if on_nodes.rounds.challenger is None:
             service._work()
     on_nodes.rollbacks.append(OwnRollback(nodes=("odd",), harmed=0, to=0))
-    service._driver.store.note(ROLLBACKS_NOTE, write_rollbacks(on_nodes.rollbacks))
+    ROLLBACKS_NOTE.write(service._driver.store, on_nodes.rollbacks)
 
     assert service._work()
 

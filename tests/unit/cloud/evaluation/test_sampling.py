@@ -10,11 +10,11 @@ import pytest
 
 from hetertrain_cloud.decisions.divergence import Point, find_divergence
 from hetertrain_cloud.evaluation.files import EvaluatedModel
-from hetertrain_cloud.evaluation.groups_file import write_groups
 from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_cloud.evaluation.sampling import CHECKS_MAX, SAMPLE_NODES, round_share
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.supervisor_files import GROUPS_FILE
 from hetertrain_core.aggregation.pacing.budget import Budget
 from hetertrain_core.evaluation.evaluation import Headline, Result
 from hetertrain_core.evaluation.messages import EvaluationPlan, EvaluationReport
@@ -47,7 +47,7 @@ class Road:
         self.broken, self.season, self.plateau_at, self.harmed_from = set(), 1, None, 10**9
         self.asked, self.open_hours, self.models = defaultdict(set), Counter(), Counter()
         self.cell = EvaluationServer({}, None, lambda plan: plan, Traffic())
-        write_groups(folder, (tuple(map(place_of, BUSES)),))
+        GROUPS_FILE.write(folder, (tuple(map(place_of, BUSES)),))
         self.start()
 
     def start(self):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hetertrain_cloud.store.survivors import write_block
+from hetertrain_cloud.store.supervisor_files import BLOCK_FILE
 from hetertrain_core.evaluation.evaluation import Result
 from hetertrain_core.evaluation.messages import EvaluationReport
 from hetertrain_core.link.downlink.downlink import Downlink
@@ -108,7 +108,7 @@ def test_a_gateway_does_not_pass_on_what_another_gateway_relays():
 
 
 def block(job, is_blocked):
-    write_block(job.folder, is_blocked=is_blocked)
+    BLOCK_FILE.write(job.folder, is_blocked)
     job.driver.evaluation.poll_released()
 
 

@@ -8,7 +8,7 @@ import pytest
 from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, ROSTER_SECONDS, RoundEntry
 from hetertrain_cloud.evaluation.watch import OutlierWatch
 from hetertrain_cloud.schemas.options.job_options import JobOptions
-from hetertrain_cloud.store.suspects import read_suspects, write_suspects
+from hetertrain_cloud.store.suspects import SUSPECTS_NOTE
 from hetertrain_core.evaluation.evaluation import Headline, Result
 from hetertrain_core.evaluation.messages import Candidate
 from hetertrain_core.evaluation.outliers import AGREEMENT, agreement, compare, with_agreement
@@ -148,7 +148,7 @@ def test_missing_or_non_finite_evidence_clears_nobody(lacking):
 
 def test_a_restart_counts_no_result_twice_and_keeps_the_version_from_before():
     states(watch := OutlierWatch(), SOUND, SOUND, STUCK)
-    watch = OutlierWatch(read_suspects(write_suspects(watch.suspects)))
+    watch = OutlierWatch(SUSPECTS_NOTE.from_json(SUSPECTS_NOTE.to_json(watch.suspects)))
     assert states(watch, STUCK, STUCK, first=3) == ".U"
     assert watch.kept == {2}
 

@@ -141,7 +141,7 @@ def test_a_vehicle_that_is_refused_everywhere_stops_moving_so_that_it_backs_off(
 ) -> None:
     settings = VehicleSettings(node="car", state_directory=tmp_path)
     settings.directory.mkdir()
-    (settings.directory / FILE).write_bytes(pack(listing(4)))
+    (settings.directory / FILE.name).write_bytes(pack(listing(4)))
     listed = ListedShards(settings, lambda do: do(), silent_logger())
     uplink, first, num_moves = Uplink(settings.state(), TIERS["t2"]), listed.roaming.cell, 0
     for now in range(2400):

@@ -100,7 +100,7 @@ def test_the_doctor_tests_the_vehicles_shard(car, tmp_path):
     cells = CellList(number=1, cells=(CellAddress(name="s", host="s.example", port=1, epoch=1),))
     sign = Signer(tmp_path / "control.key", tmp_path / "control.crt").sign
     (directory := car.load().directory).mkdir(parents=True)
-    (directory / listed_shards.FILE).write_bytes(pack(signed(cells, "", "", sign)))
+    (directory / listed_shards.FILE.name).write_bytes(pack(signed(cells, "", "", sign)))
     assert car.tested() == ("s.example", f"s_{JOB}")
     assert car.beside_agent(car.tested) == ("s.example", f"s_{JOB}")
 

@@ -61,7 +61,7 @@ def test_a_recording_without_a_known_beginning_does_not_hold_the_vehicle(tmp_pat
     settings = settings_in(tmp_path)
     settings.directory.mkdir()
     started(settings, 0).on_order(order(WAITING))
-    (path := settings.directory / FILE).unlink()
+    (path := settings.directory / FILE.name).unlink()
     if content is not None:
         path.write_bytes(content)
 

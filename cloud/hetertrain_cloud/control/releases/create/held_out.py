@@ -25,7 +25,7 @@ from hetertrain_cloud.control.releases.releases import NewRelease, input_of, lab
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.decisions.divergence import FleetScore
 from hetertrain_cloud.decisions.lifecycle import Phase
-from hetertrain_cloud.store.records.comparison_record import Compared, read_comparison
+from hetertrain_cloud.store.records.comparison_record import COMPARISON_NOTE, Compared
 from hetertrain_core.evaluation.comparison import (
     EXAMPLES_TOLERANCE,
     Gain,
@@ -269,7 +269,7 @@ def _stored(
     record, row = history.evaluations([version]).get(version), history.row(version)
     if record is None or not record.is_complete or digest not in (None, record.digest):
         return None
-    figure, comparison = record.summary.figures.get(headline.name), read_comparison(history)
+    figure, comparison = record.summary.figures.get(headline.name), COMPARISON_NOTE.read(history)
     values: tuple[float, ...] = (
         (FleetScore.from_figure(figure).value, figure.mean) if figure else ()
     )

@@ -21,8 +21,8 @@ from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.decisions.lifecycle import Phase
 from hetertrain_cloud.store.records.code_record import code_at, is_untrained
 from hetertrain_cloud.store.records.comparison_record import (
+    COMPARISON_NOTE,
     STALE_SECONDS,
-    read_comparison,
 )
 from hetertrain_cloud.text.comparison_text import percent, verdict_text
 from hetertrain_core.evaluation.comparison import Gain
@@ -180,7 +180,7 @@ def _gain(
     if rival < code_at(history).first_version:
         text = f"{pair} have different code, so one task cannot evaluate both. {BY_HAND}"
         raise conflict("not_comparable", text)
-    comparison = read_comparison(history)
+    comparison = COMPARISON_NOTE.read(history)
     if comparison is None and history.subject is not None:
         text = f"the vehicles of a private job do not evaluate {pair} on the same data. {BY_HAND}"
         raise conflict("not_comparable", text)

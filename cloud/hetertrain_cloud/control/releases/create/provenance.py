@@ -9,7 +9,7 @@ from hetertrain_cloud.control.releases.create.facts import ABOUT, CONTRIBUTOR, G
 from hetertrain_cloud.control.releases.releases import contributors
 from hetertrain_cloud.control.stores import Stores
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_cloud.store.records.code_record import code_at, code_records
+from hetertrain_cloud.store.records.code_record import CODES_NOTE, code_at
 from hetertrain_core.releases.packages.packages import PackageFile
 
 PAGE_VERSIONS = 500
@@ -28,7 +28,7 @@ def facts_of(stores: Stores, job: Job, name: str) -> Facts:
     shares, counted = origin.contributors, None
     if not job.specification.get("privacy"):
         records = (
-            each for each in code_records(history) if each.code.generation == code.generation
+            each for each in CODES_NOTE.read(history) if each.code.generation == code.generation
         )
         first = min((each.first_version for each in records), default=0)
         shares, counted = _all_contributors(

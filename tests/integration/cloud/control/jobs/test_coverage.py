@@ -14,9 +14,10 @@ from hetertrain_cloud.control.releases.create.provenance import facts_of
 from hetertrain_cloud.control.upkeep.ledger import ParticipationLedger
 from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.server.exclusions import ExclusionsWriter
-from hetertrain_cloud.store.survivors import block_reader
+from hetertrain_cloud.store.supervisor_files import BLOCK_FILE
 from hetertrain_core.base.reasons import Code, Coded, refusal_in
 from hetertrain_core.protocol.messages import WantedJob
+from hetertrain_core.storage.records import FileFollower
 from hetertrain_vehicle.releases import assignment
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.builders import make_state, make_status
@@ -70,7 +71,7 @@ class Fleet:
     def is_blocked(self):
         plane = self.bench.plane
         ExclusionsWriter(plane.database, plane.jobs_directory).update("fleet", is_starting=True)
-        return block_reader(self.rounds.directory).poll()
+        return FileFollower(BLOCK_FILE, self.rounds.directory).poll()
 
 
 def alerts(bench):

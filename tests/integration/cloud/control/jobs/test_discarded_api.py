@@ -9,9 +9,8 @@ from hetertrain_cloud.control.jobs.jobs import end_rollback
 from hetertrain_cloud.control.jobs.models import order_rollback
 from hetertrain_cloud.store.ancestry import Ancestry
 from hetertrain_cloud.store.checkpoints import EVALUATED, checkpoint_path
-from hetertrain_cloud.store.history import HEADLINE_NOTE
-from hetertrain_cloud.store.records.headline_record import NotedHeadline
-from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, OwnRollback, write_rollbacks
+from hetertrain_cloud.store.records.headline_record import HEADLINE_NOTE, NotedHeadline
+from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, OwnRollback
 from tests.support.builders import note_text, note_version
 from tests.support.cloud.control import code
 from tests.support.cloud.releases import client, create
@@ -26,7 +25,7 @@ def folder(bench, client):  # noqa: ARG001  # It creates the job.
     made = bench.directory / "jobs" / "fleet"
     (made / EVALUATED).mkdir()
     shutil.copy(checkpoint_path(made / "checkpoints", 3), made / EVALUATED)
-    note_text(made, HEADLINE_NOTE, NotedHeadline("r2", "max").to_note())
+    note_text(made, HEADLINE_NOTE.name, HEADLINE_NOTE.to_json(NotedHeadline("r2", "max")))
     return made
 
 
@@ -77,12 +76,12 @@ def test_an_automatic_rollback_counts_while_it_is_pending_and_is_audited_once(
 ):
     client.post(f"{JOB}/start")
     own = {"nodes": ("odd",), "harmed": 7, "to": 3}
-    note_text(folder, ROLLBACKS_NOTE, write_rollbacks([OwnRollback(**own)]))
+    note_text(folder, ROLLBACKS_NOTE.name, ROLLBACKS_NOTE.to_json([OwnRollback(**own)]))
     assert named(client) == [3, 3, 3]
 
     note_version(folder, 8, rolled_back_to=3)
     made = OwnRollback(**own, is_pending=False, version=8)
-    note_text(folder, ROLLBACKS_NOTE, write_rollbacks([made]))
+    note_text(folder, ROLLBACKS_NOTE.name, ROLLBACKS_NOTE.to_json([made]))
     for _ in range(2):
         audit_own_rollbacks(bench.plane.stores)
 

@@ -7,16 +7,16 @@ from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.jobs.jobs import end_rollback, wanted_jobs
 from hetertrain_cloud.control.jobs.models import kept
 from hetertrain_cloud.control.upkeep.yielding import Yielding
-from hetertrain_cloud.evaluation.groups_file import groups_reader
 from hetertrain_cloud.server import exclusions
 from hetertrain_cloud.store.checkpoints import CheckpointStore
-from hetertrain_cloud.store.exclusions_file import EXCLUSIONS_FILE, ExclusionsReader
 from hetertrain_cloud.store.history import open_store
-from hetertrain_cloud.store.records.code_record import CodeRecord, JobCode, note_codes
+from hetertrain_cloud.store.records.code_record import CODES_NOTE, CodeRecord, JobCode
+from hetertrain_cloud.store.supervisor_files import EXCLUSIONS_FILE, GROUPS_FILE
 from hetertrain_core.base.errors import StoreError
 from hetertrain_core.evaluation.sample import place_of
 from hetertrain_core.protocol.exclusions import Exclusions
 from hetertrain_core.protocol.model import Checkpoint
+from hetertrain_core.storage.records import FileFollower
 from tests.support.builders import make_status, note_version
 from tests.support.cloud.control import JOB, code, enrol
 from tests.support.simulation.private_world import LAYOUT
@@ -92,7 +92,9 @@ def test_no_version_from_before_a_new_model_is_suggested(bench, client):
     save(bench, [0, 10, 20])
     assert send(client, "exclude", "car-1")["excluded"][0]["sound_version"] == 10
     store = open_store(folder)
-    note_codes(store, [CodeRecord(30, JobCode(1, generation=1)), CodeRecord(45, JobCode(2, 1))])
+    CODES_NOTE.write(
+        store, [CodeRecord(30, JobCode(1, generation=1)), CodeRecord(45, JobCode(2, 1))]
+    )
     store.close(0.0)
     note_version(folder, 41, ["car-2", 2, 40, 1, 1, 1.0])
     save(bench, [30, 40, 50])
@@ -106,14 +108,14 @@ def test_an_aggregator_learns_which_vehicles_share_a_label(bench, client):
     enrol(bench, client, ["bus"], labels={"region": "south"})
     folder = bench.directory / "jobs"
     exclusions.ExclusionsWriter(bench.plane.database, folder).update("fleet", is_starting=True)
-    small, large = sorted(groups_reader(folder / "fleet").poll(), key=len)
+    small, large = sorted(FileFollower(GROUPS_FILE, folder / "fleet").poll(), key=len)
     assert (small, len(large)) == ((place_of("bus"),), 4)
 
 
 def test_a_running_aggregator_learns_who_is_excluded_and_who_has_left(bench, client, monkeypatch):
     monkeypatch.setattr(exclusions, "CORE_SHARE", float("inf"))
     writer = exclusions.ExclusionsWriter(bench.plane.database, bench.directory / "jobs")
-    reader = ExclusionsReader(bench.directory / "jobs" / "fleet")
+    reader = FileFollower(EXCLUSIONS_FILE, bench.directory / "jobs" / "fleet")
 
     def news():
         writer.update("fleet", is_starting=False)
@@ -129,8 +131,8 @@ def test_a_running_aggregator_learns_who_is_excluded_and_who_has_left(bench, cli
         job.specification = job.specification | {"eligible_labels": {"region": "south"}}
     assert news().departed == {"car-1", "car-2", "car-3", "car_3"}
 
-    (bench.directory / "jobs" / "fleet" / EXCLUSIONS_FILE).write_text("{")
-    with pytest.raises(StoreError, match=EXCLUSIONS_FILE):
+    (bench.directory / "jobs" / "fleet" / EXCLUSIONS_FILE.name).write_text("{")
+    with pytest.raises(StoreError, match=EXCLUSIONS_FILE.name):
         reader.poll()
 
 

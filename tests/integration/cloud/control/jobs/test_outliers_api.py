@@ -13,7 +13,7 @@ from hetertrain_cloud.console.screens.alerts import job_findings
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.operator import calls
 from hetertrain_cloud.schemas.jobs import JobShown
-from hetertrain_cloud.store.records.code_record import CodeRecord, JobCode, note_codes
+from hetertrain_cloud.store.records.code_record import CODES_NOTE, CodeRecord, JobCode
 from tests.support.cloud.clients import api_client
 from tests.support.cloud.control import TASK, control_plane
 from tests.support.simulation.outlier_fleet import FAULTY, OutlierFleet
@@ -78,7 +78,7 @@ def test_no_rollback_to_a_version_from_before_a_new_model_is_advised(bench):
     bench.fleet.run_for(25)
     (outlier,) = bench.get("/jobs/fleet")["outliers"]
     store = bench.fleet.cloud.driver.store
-    note_codes(store, [CodeRecord(outlier["sound_version"] + 1, JobCode(generation=1))])
+    CODES_NOTE.write(store, [CodeRecord(outlier["sound_version"] + 1, JobCode(generation=1))])
     bench.fleet.run_for(1)
     assert "version rollback" not in alerted(bench)[0]["advice"]
 

@@ -17,7 +17,7 @@ from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_cloud.operator import calls
 from hetertrain_cloud.schemas.options.job_options import JobOptions
 from hetertrain_cloud.store.checkpoints import BEST, kept_versions
-from hetertrain_cloud.store.history import HEADLINE_NOTE
+from hetertrain_cloud.store.records.headline_record import HEADLINE_NOTE
 from hetertrain_core.evaluation.evaluation import Result
 from hetertrain_core.evaluation.outliers import AGREEMENT
 from hetertrain_core.protocol.model import Checkpoint
@@ -76,7 +76,7 @@ def train_by_guess(bench: Bench, *values: float, metric: str, warning: str = "")
     """Leave the store as 0.9.0 did when it maximised a metric."""
     train(bench, *values, metric=metric, headline_direction="max")
     note = {"name": metric, "direction": "max", "warning": warning}
-    note_text(folder(bench), HEADLINE_NOTE, json.dumps(note))
+    note_text(folder(bench), HEADLINE_NOTE.name, json.dumps(note))
     declare(bench, headline_metric=metric)
 
 

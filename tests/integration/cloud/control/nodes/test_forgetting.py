@@ -20,13 +20,13 @@ from hetertrain_cloud.control.db.tables import Job, Release, Table
 from hetertrain_cloud.control.jobs.exclusion import exclusions_of
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.evaluation.groups_file import write_groups
 from hetertrain_cloud.evaluation.rounds import RoundEntry, Rounds
 from hetertrain_cloud.operator import calls
 from hetertrain_cloud.operator.access import forget_command
 from hetertrain_cloud.server import erasing
 from hetertrain_cloud.store import erasure, suspects
 from hetertrain_cloud.store.history import JobHistory, add_row
+from hetertrain_cloud.store.supervisor_files import GROUPS_FILE
 from hetertrain_core.base.errors import StoreError
 from hetertrain_core.evaluation.evaluation import Headline, Result
 from hetertrain_core.evaluation.messages import Candidate
@@ -75,10 +75,8 @@ def take_part(driver, folder):
     evidence = OutlierEvidence(version=1, metric="loss", value=9.0, usual_value=1.0, nodes=3)
     suspect = suspects.Suspect(evidence=evidence, sound_version=0, at=1.0, newest=(1, 1))
     rollback = suspects.OwnRollback(nodes=(CAR,), harmed=2, to=1, is_pending=False)
-    driver.store.note(
-        suspects.SUSPECTS_NOTE, suspects.write_suspects({CAR: suspect, "n0": suspect})
-    )
-    driver.store.note(suspects.ROLLBACKS_NOTE, suspects.write_rollbacks([rollback]))
+    suspects.SUSPECTS_NOTE.write(driver.store, {CAR: suspect, "n0": suspect})
+    suspects.ROLLBACKS_NOTE.write(driver.store, [rollback])
     driver.store.write(lambda database: add_row(database, "roster", {"node": CAR, "at": 1.0}))
     driver.close(20.0)
     others = [Result(node=f"n{i}", metrics={"loss": 1.0}, examples=1) for i in range(3)]
@@ -198,7 +196,7 @@ def test_a_forgotten_vehicle_is_only_where_the_manual_says(bench):
     assert replay(folder, LAYOUT).is_clean
     assert history.evaluations([1])[1].summary.metrics == figures
     assert (len(history.row(1)["contributions"]), set(history.contributors(99))) == (1, {"n0"})
-    assert set(suspects.read_suspects(history.notes(["suspects"])["suspects"])) == {"n0"}
+    assert set(suspects.SUSPECTS_NOTE.read(history)) == {"n0"}
     with plane.database.read() as transaction:
         assert enrolment.locked_out(transaction) == [CAR]
         assert len(enrolment.revoked_certificates(transaction, plane.now())) == 1
@@ -258,7 +256,7 @@ def test_neither_the_record_of_progress_nor_the_groups_keep_a_vehicle(tmp_path):
     driver.turns.progress.sums = {CAR: (1.0, 1, 0.1)}
     driver.turns.progress.known = {CAR: (1.0, 1.0), "n0": (1.0, 1.0)}
     driver.close(1.0)
-    write_groups(tmp_path, ((place_of(CAR),),))
+    GROUPS_FILE.write(tmp_path, ((place_of(CAR),),))
     erasure.erase_history(tmp_path, [CAR], lambda: None)
 
     (tmp_path / "keys").mkdir()

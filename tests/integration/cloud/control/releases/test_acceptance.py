@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from hetertrain_cloud.store.history import HEADLINE_NOTE
+from hetertrain_cloud.store.records.headline_record import HEADLINE_NOTE
 from tests.support.builders import note_text
 from tests.support.cloud.control import code
 from tests.support.cloud.releases import PATH, client, create, run, weights_only
@@ -22,7 +22,7 @@ FINDING = (
 def lower_mae_is_better(bench, client):
     del client  # It creates the job.
     headline = json.dumps({"name": "mae", "direction": "min"})
-    note_text(bench.directory / "jobs" / "fleet", HEADLINE_NOTE, headline)
+    note_text(bench.directory / "jobs" / "fleet", HEADLINE_NOTE.name, headline)
 
 
 def acceptances(client):

@@ -103,7 +103,7 @@ def test_models_of_different_code_are_not_compared(rounds):
         return job["comparison"]["successor_command"]
 
     assert "--if-better" in advised()
-    rounds.note(CODES_NOTE, json.dumps([asdict(CodeRecord(8, JobCode()))]))
+    rounds.note(CODES_NOTE.name, json.dumps([asdict(CodeRecord(8, JobCode()))]))
     assert attempt(rounds) == "not_comparable"
     assert "--if-better" not in advised()
 

@@ -23,9 +23,10 @@ from hetertrain_cloud.operator.commands import COMMANDS
 from hetertrain_cloud.operator.releases import monitor_command
 from hetertrain_cloud.schemas.production_error import FieldStatus
 from hetertrain_cloud.server import exclusions
-from hetertrain_cloud.store.released_file import released_reader
+from hetertrain_cloud.store.supervisor_files import RELEASED_FILE
 from hetertrain_cloud.text import production_text
 from hetertrain_core.releases.canary.production_error import Window
+from hetertrain_core.storage.records import FileFollower
 from tests.support.cloud.clients import api_client
 from tests.support.cloud.console import visit
 from tests.support.cloud.control import JOB, enrol
@@ -106,7 +107,7 @@ def test_a_decay_gives_a_resting_job_its_cars_back_and_reaches_its_aggregator(cl
         writer.update("slope", is_starting=False)
         with plane.database.read() as transaction:
             yields = transaction.get(Job, "slope").yields
-        return yields, released_reader(folder / "slope").poll().decayed_at
+        return yields, FileFollower(RELEASED_FILE, folder / "slope").poll().decayed_at
 
     report(cloud, 1, 0.1, 0.1, 0.1)
     assert review() == ("resting", 0)

@@ -26,7 +26,7 @@ from hetertrain_cloud.operator.releases import publishing
 from hetertrain_cloud.schemas.evaluations import EvaluationShown
 from hetertrain_cloud.schemas.releases import DownloadShown
 from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path, metadata_of
-from hetertrain_cloud.store.history import HEADLINE_NOTE
+from hetertrain_cloud.store.records.headline_record import HEADLINE_NOTE
 from hetertrain_cloud.text import figure_text
 from hetertrain_core.base.errors import SettingsError, TaskError
 from hetertrain_core.evaluation.evaluation import Result
@@ -213,7 +213,7 @@ def test_a_release_of_the_initial_model_warns_that_it_is_untrained(bench, client
 def higher_r2_is_better(bench, client):  # noqa: ARG001  # the client creates the job
     evaluate(bench, {"car-1": 0.9})
     headline = json.dumps({"name": "r2", "direction": "max"})
-    note_text(bench.directory / "jobs" / "fleet", HEADLINE_NOTE, headline)
+    note_text(bench.directory / "jobs" / "fleet", HEADLINE_NOTE.name, headline)
 
 
 @pytest.mark.variations
