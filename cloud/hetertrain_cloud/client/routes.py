@@ -1,7 +1,9 @@
-"""The routes that the commands and the console use, under the names of the server's handlers.
+"""The API's operations that the commands and the console use.
 
-``client.send(routes.show_job("fuel"))`` returns a ``JobShown``. A test compares each line with the
-server's method, path and response model.
+Each operation's method, path and response are declared here alone. The server attaches a handler
+with ``@router.serve(routes.show_job, READ)``, and ``client.send(routes.show_job("fuel"))`` returns
+that handler's ``JobShown``. A response's model is imported on first use, so that a command starts
+quickly.
 """
 
 from typing import TYPE_CHECKING
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
     import hetertrain_cloud.schemas.users
     import hetertrain_cloud.schemas.versions  # noqa: F401  # `schemas` loads them on first use
 
+_VERSION = "/jobs/{name}/versions/{version}"
 TASK_SECONDS = 1260.0
 """The cloud builds a task's model and converts weights to it, in two stages of ten minutes."""
 
@@ -41,7 +44,7 @@ create_user = Route("POST", "/users", lambda: schemas.users.UserShown)
 change_user = Route("PATCH", "/users/{name}", lambda: schemas.users.UserShown)
 list_tokens = Route("GET", "/tokens", lambda: Page[schemas.users.TokenShown])
 create_token = Route("POST", "/tokens", lambda: schemas.users.TokenMade)
-revoke_token = Route("DELETE", "/tokens/{name}", _no_json)
+revoke_token = Route("DELETE", "/tokens/{identifier}", _no_json)
 list_filters = Route("GET", "/me/filters", lambda: schemas.users.Filters)
 save_filter = Route("PUT", "/me/filters/{name}", lambda: schemas.users.FilterShown)
 delete_filter = Route("DELETE", "/me/filters/{name}", _no_json)
@@ -51,8 +54,10 @@ log_in_with_code = Route("POST", "/sso/sessions", lambda: schemas.users.SessionS
 show_authority = Route("GET", "/authority", lambda: schemas.enrolment_tokens.Authority)
 list_enrolment_tokens = Route("GET", "/claims", lambda: Page[schemas.enrolment_tokens.ClaimShown])
 create_enrolment_token = Route("POST", "/claims", lambda: schemas.enrolment_tokens.ClaimMade)
-show_enrolment_token = Route("GET", "/claims/{name}", lambda: schemas.enrolment_tokens.ClaimShown)
-revoke_enrolment_token = Route("DELETE", "/claims/{name}", _no_json)
+show_enrolment_token = Route(
+    "GET", "/claims/{identifier}", lambda: schemas.enrolment_tokens.ClaimShown
+)
+revoke_enrolment_token = Route("DELETE", "/claims/{identifier}", _no_json)
 
 list_shards = Route("GET", "/cells", lambda: Page[schemas.fleet.CellShown])
 show_shard = Route("GET", "/cells/{name}", lambda: schemas.fleet.CellShown)
@@ -94,31 +99,23 @@ delete_job = Route("DELETE", "/jobs/{name}", _no_json)
 start_job = Route("POST", "/jobs/{name}/start", lambda: schemas.jobs.JobShown)
 pause_job = Route("POST", "/jobs/{name}/pause", lambda: schemas.jobs.JobShown)
 stop_job = Route("POST", "/jobs/{name}/stop", lambda: schemas.jobs.JobShown)
-list_refusals = Route("GET", "/jobs/{job}/refusals", lambda: schemas.jobs.RefusalPage)
+list_refusals = Route("GET", "/jobs/{name}/refusals", lambda: schemas.jobs.RefusalPage)
 exclude_nodes = Route("POST", "/jobs/{name}/exclude", lambda: schemas.jobs.JobShown)
 include_nodes = Route("POST", "/jobs/{name}/include", lambda: schemas.jobs.JobShown)
 list_supervisors = Route("GET", "/supervisors", lambda: Page[schemas.system.SupervisorShown])
 move_job = Route("POST", "/jobs/{name}/move", lambda: schemas.jobs.JobShown)
 
-list_versions = Route("GET", "/jobs/{job}/versions", lambda: Page[schemas.versions.VersionShown])
-list_metrics = Route("GET", "/jobs/{job}/metrics", lambda: list[schemas.jobs.Measurement])
-show_milestones = Route("GET", "/jobs/{job}/milestones", lambda: schemas.versions.Milestones)
-show_version = Route(
-    "GET", "/jobs/{job}/versions/{version}", lambda: schemas.versions.VersionWithContributions
-)
-list_groups = Route(
-    "GET", "/jobs/{job}/versions/{version}/groups", lambda: Page[schemas.versions.Group]
-)
-show_spread = Route("GET", "/jobs/{job}/versions/{version}/spread", lambda: schemas.spread.Spread)
-list_results = Route(
-    "GET", "/jobs/{job}/versions/{version}/results", lambda: Page[schemas.versions.ResultShown]
-)
-ready_model = Route("HEAD", "/jobs/{job}/versions/{version}/model", _no_json)
-download_model = Route("GET", "/jobs/{job}/versions/{version}/model", _no_json)
-keep_version = Route(
-    "POST", "/jobs/{job}/versions/{version}/promote", lambda: schemas.jobs.JobShown
-)
-roll_back = Route("POST", "/jobs/{job}/versions/{version}/rollback", lambda: schemas.jobs.JobShown)
+list_versions = Route("GET", "/jobs/{name}/versions", lambda: Page[schemas.versions.VersionShown])
+list_metrics = Route("GET", "/jobs/{name}/metrics", lambda: list[schemas.jobs.Measurement])
+show_milestones = Route("GET", "/jobs/{name}/milestones", lambda: schemas.versions.Milestones)
+show_version = Route("GET", _VERSION, lambda: schemas.versions.VersionWithContributions)
+list_groups = Route("GET", f"{_VERSION}/groups", lambda: Page[schemas.versions.Group])
+show_spread = Route("GET", f"{_VERSION}/spread", lambda: schemas.spread.Spread)
+list_results = Route("GET", f"{_VERSION}/results", lambda: Page[schemas.versions.ResultShown])
+ready_model = Route("HEAD", f"{_VERSION}/model", _no_json)
+download_model = Route("GET", f"{_VERSION}/model", _no_json)
+keep_version = Route("POST", f"{_VERSION}/promote", lambda: schemas.jobs.JobShown)
+roll_back = Route("POST", f"{_VERSION}/rollback", lambda: schemas.jobs.JobShown)
 
 list_releases = Route("GET", "/releases", lambda: Page[schemas.releases.ReleaseShown])
 list_models_in_use = Route("GET", "/fleet/models", lambda: schemas.releases.ModelsInUse)
@@ -148,12 +145,10 @@ list_production_errors = Route(
 
 preview_evaluation = Route(
     "POST",
-    "/jobs/{job}/versions/{version}/evaluation-previews",
+    f"{_VERSION}/evaluation-previews",
     lambda: schemas.queries.QuestionPreview,
 )
-create_evaluation = Route(
-    "POST", "/jobs/{job}/versions/{version}/evaluations", lambda: schemas.queries.QuestionShown
-)
+create_evaluation = Route("POST", f"{_VERSION}/evaluations", lambda: schemas.queries.QuestionShown)
 preview_query = Route("POST", "/question-previews", lambda: schemas.queries.QuestionPreview)
 create_query = Route("POST", "/questions", lambda: schemas.queries.QuestionShown)
 list_queries = Route("GET", "/questions", lambda: Page[schemas.queries.QuestionListed])

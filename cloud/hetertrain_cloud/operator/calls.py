@@ -67,18 +67,16 @@ def command(name: str, text: str, run: Run, *arguments: Argument, is_list: bool 
     return Command(name=name, help=text, run=main, add_arguments=add)
 
 
-def _names(route: Route[object], a: argparse.Namespace) -> list[str | int]:
-    """Return the values of the arguments that a route's path names."""
-    return [getattr(a, name) for name in route.parameters]
-
-
 def _given(
-    arguments: Sequence[Argument], route: Route[object], a: argparse.Namespace
-) -> dict[str, object]:
-    """Return the values of arguments that are given and that the path does not name."""
-    names = (o.get("dest") or n[0].lstrip("-").replace("-", "_") for n, o in arguments)
-    values = {name: getattr(a, name) for name in names if name not in route.parameters}
-    return {name: value for name, value in values.items() if value is not None}
+    route: Route[object], arguments: Sequence[Argument], a: argparse.Namespace
+) -> tuple[list[Any], dict[str, Any]]:
+    """Return the values of the first arguments, which fill a route's path, and by name those of
+    the other arguments that are given.
+    """
+    names = [o.get("dest") or n[0].lstrip("-").replace("-", "_") for n, o in arguments]
+    in_path, others = names[: len(route.parameters)], names[len(route.parameters) :]
+    given = {name: value for name in others if (value := getattr(a, name)) is not None}
+    return [getattr(a, name) for name in in_path], given
 
 
 def call[M: BaseModel](
@@ -90,7 +88,8 @@ def call[M: BaseModel](
     prints: Callable[[argparse.Namespace, M], None] | None = None,
     token: Callable[[M], tuple[str, datetime]] | None = None,
 ) -> Command:
-    """Return the command that calls a route. Arguments that the path does not name are the body.
+    """Return the command that calls a route. Its first arguments fill the path, and the others
+    are the body.
 
     ``adds`` checks and completes the answer. Without ``--json``, ``prints`` replaces the table of
     all fields. For a route that creates a token, ``token`` returns its secret and its expiry.
@@ -100,7 +99,7 @@ def call[M: BaseModel](
     def run(client: Client, a: argparse.Namespace) -> None:
         if token is not None:
             check_output(a)
-        names, body = _names(route, a), _given(arguments, route, a)
+        names, body = _given(route, arguments, a)
         if route.method in ("PUT", "PATCH"):
             answer = client.change(route(*names, body=body))
         else:
@@ -116,14 +115,17 @@ def call[M: BaseModel](
     return command(name, text, run, *arguments, *([] if token is None else [OUTPUT]))
 
 
-def deletion(name: str, text: str, route: Route[None], subject: Argument) -> Command:
-    """Return the command that deletes what its one argument names, and prints nothing."""
+def deletion(name: str, text: str, route: Route[None], *arguments: Argument) -> Command:
+    """Return the command that deletes what its first argument names, and prints nothing. Further
+    arguments are the query.
+    """
 
     @reading_answers()
     def run(client: Client, a: argparse.Namespace) -> None:
-        client.send(route(*_names(route, a)))
+        names, query = _given(route, arguments, a)
+        client.send(route(*names, **query))
 
-    return command(name, text, run, subject)
+    return command(name, text, run, *arguments)
 
 
 def listing[M: BaseModel](
@@ -142,8 +144,8 @@ def listing[M: BaseModel](
 
     @reading_answers()
     def run(client: Client, a: argparse.Namespace) -> None:
-        request = route(*_names(route, a), **_given(arguments, route, a))
-        found, total = read_items(client, request, a.limit + 1)
+        names, query = _given(route, arguments, a)
+        found, total = read_items(client, route(*names, **query), a.limit + 1)
         items = found[: a.limit]
         if a.json:
             print_json([as_sent(item) for item in items])

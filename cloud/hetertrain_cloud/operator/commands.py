@@ -154,10 +154,6 @@ def _count_software(client: Client, a: argparse.Namespace) -> None:
         sys.stderr.write(f"not listed: {many(more, 'more version')}\n")
 
 
-def _remove_shard(client: Client, a: argparse.Namespace) -> None:
-    client.send(routes.remove_shard(a.name, force=a.force))
-
-
 @reading_answers()
 def _verify(client: Client, a: argparse.Namespace) -> int:
     found = client.send(routes.verify_entries())
@@ -360,10 +356,10 @@ COMMANDS = (
         NAME,
     ),
     call("shard resume", "return a drained shard to service", routes.resume_shard, NAME),
-    command(
+    deletion(
         "shard remove",
         "remove a drained shard, and decommission its gateways",
-        _remove_shard,
+        routes.remove_shard,
         NAME,
         argument(
             "--force",

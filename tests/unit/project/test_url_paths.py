@@ -6,10 +6,10 @@ import re
 import pytest
 
 from hetertrain_cloud.console import screens
-from hetertrain_cloud.control.api.app import PARTS
+from hetertrain_cloud.control.api.app import ROUTERS
 from tests.support.paths import ROOT
 
-PATHS = [route.path for part in PARTS for route in part.router.routes]
+PATHS = [route.path for router in ROUTERS for route in router.routes]
 PATHS += [screen.path for screen in screens.ALL] + ["/v1/plans"]
 COLLECTIONS = {word for path in PATHS for word in re.findall(r"([\w-]+)/\{", path)} | {"plans"}
 AFTER_A_COLLECTION = re.compile(rf"^(\{{\}})?(/api)?(/v1)?/({'|'.join(COLLECTIONS)})/(\{{|%s)")

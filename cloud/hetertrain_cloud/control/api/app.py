@@ -45,25 +45,26 @@ from hetertrain_cloud.schemas.fields import expected
 from hetertrain_core.base.text import first_of
 from hetertrain_core.storage.full_disk import is_disk_full
 
-PARTS = (
-    users,
-    sso,
-    enrolment_tokens,
-    brokers,
-    shards,
-    nodes,
-    node_work,
-    fleet,
-    jobs,
-    exclusions,
-    supervisors,
-    files,
-    versions,
-    releases,
-    release_card,
-    production_error,
-    queries,
-    system,
+ROUTERS = (
+    users.router,
+    sso.router,
+    enrolment_tokens.router,
+    brokers.router,
+    shards.router,
+    nodes.router,
+    node_work.router,
+    fleet.router,
+    jobs.router,
+    exclusions.router,
+    supervisors.router,
+    files.router,
+    versions.router,
+    releases.router,
+    release_card.router,
+    production_error.router,
+    queries.router,
+    system.router,
+    system.root,
 )
 
 
@@ -81,8 +82,8 @@ def build_app(plane: ControlPlane) -> FastAPI:
     app.state.plane = plane
     app.state.limiter = Limiter()
     app.state.probe = DatabaseProbe(plane.database)
-    for part in PARTS:
-        app.include_router(part.router)
+    for router in ROUTERS:
+        app.include_router(router)
     app.add_middleware(RequestGuard)
     app.add_exception_handler(ProblemError, _refused)
     app.add_exception_handler(RequestValidationError, _malformed)
@@ -126,7 +127,7 @@ def _unknown(request: Request, error: Exception) -> Response:
 
 def _methods(request: Request) -> set[str]:
     """Return what a path can be asked for; the framework names the first handler's only."""
-    routes = [route for part in PARTS for route in part.router.routes if isinstance(route, Route)]
+    routes = [route for router in ROUTERS for route in router.routes if isinstance(route, Route)]
     found = [route for route in routes if route.matches(request.scope)[0] is not Match.NONE]
     return {method for route in found for method in route.methods or ()}
 

@@ -4,12 +4,12 @@ import asyncio
 import time
 from typing import Annotated
 
-from fastapi import APIRouter, Depends
+from fastapi import Depends
 from pydantic import Field, StringConstraints
 from starlette.concurrency import run_in_threadpool
 
 from hetertrain_cloud.control.access.pki.api_hosts import api_hosts
-from hetertrain_cloud.control.api.convention import Plane
+from hetertrain_cloud.control.api.convention import Plane, Router
 from hetertrain_cloud.control.api.limits import limited
 from hetertrain_cloud.control.broker import renewal
 from hetertrain_cloud.control.broker.acl_source import LOOK_SECONDS
@@ -24,7 +24,7 @@ from hetertrain_cloud.schemas.fields import Body, Name
 
 RENEWALS_PER_MINUTE = 600
 WAIT_SECONDS_MAX, GATEWAYS_MAX = 55, 256
-router = APIRouter(prefix="/api/v1", tags=["brokers"])
+router = Router("brokers")
 
 
 class BrokerRightsRequest(BrokerCredential):

@@ -1,21 +1,23 @@
 """What all parts of the API share: who calls and with which rights, problems, pages, ETags.
 
-A handler names the rights that it needs in its decorator. It passes the checked body on to one
-operation, and renders the result; it holds no query. What is refused is a ``ProblemError``, which
-becomes ``application/problem+json`` with a stable ``code`` (RFC 9457).
+A handler's decorator names its route and the rights that it needs. The handler passes the
+checked body on to one operation, and renders the result; it holds no query. What is refused is a
+``ProblemError``, which becomes ``application/problem+json`` with a stable ``code`` (RFC 9457).
 """
 
 import hmac
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from types import NoneType
 from typing import Annotated, Any, Literal, cast
 from urllib.parse import urlsplit
 
-from fastapi import Depends, Header, Query, Request, Response, Security
+from fastapi import APIRouter, Depends, Header, Query, Request, Response, Security
 from fastapi.responses import JSONResponse
 from fastapi.security import APIKeyCookie, HTTPAuthorizationCredentials, HTTPBearer, SecurityScopes
 from pydantic import BaseModel, Field
 from starlette.datastructures import Headers
 
+from hetertrain_cloud.client.request import Route
 from hetertrain_cloud.control.access.sso.relying_party import RelyingParty
 from hetertrain_cloud.control.access.users import (
     Principal,
@@ -68,6 +70,43 @@ REFUSALS: dict[int | str, dict[str, Any]] = {"4XX": _REFUSED, "5XX": _REFUSED}
 """How every part of the API refuses."""
 BINARY = {"schema": {"type": "string", "format": "binary"}}
 """How the API's description declares a body that is a file."""
+
+
+class Router(APIRouter):
+    """The operations of one part of the API, below ``/api/v1``.
+
+    An operation that commands or the console use is declared in ``client.routes``, and gets its
+    handler through ``serve``. One that only nodes or other programs call uses FastAPI's decorators.
+    """
+
+    def __init__(self, tag: str, *dependencies: Any) -> None:
+        super().__init__(prefix="/api/v1", tags=[tag], dependencies=dependencies)
+
+    def serve[T, **P](
+        self, route: Route[T], *dependencies: Any, status_code: int = 200
+    ) -> Callable[[Callable[P, T]], Callable[P, T]]:
+        """Return the decorator of a route's handler. A route without a response answers 204."""
+        model = route.model()
+        if model is NoneType:
+            return self._add(route, dependencies, status_code=204)
+        return self._add(route, dependencies, status_code=status_code, response_model=model)
+
+    def serve_file[R: Response, **P](
+        self, route: Route[None], *dependencies: Any, responses: Mapping[int, object] | None = None
+    ) -> Callable[[Callable[P, R]], Callable[P, R]]:
+        """Return the decorator of a download's handler. ``binary`` describes its ``responses``."""
+        return self._add(route, dependencies, response_class=Response, responses=responses)
+
+    def _add[F: Callable[..., Any]](
+        self, route: Route[object], dependencies: Sequence[Any], **options: Any
+    ) -> Callable[[F], F]:
+        methods = [route.method]
+        return self.api_route(route.template, methods=methods, dependencies=dependencies, **options)
+
+
+def binary(description: str, media_type: str = "application/octet-stream") -> dict[str, object]:
+    """Describe a response that is a file, for the API's schema."""
+    return {"description": description, "content": {media_type: BINARY}}
 
 
 def plane_of(request: Request) -> ControlPlane:

@@ -5,10 +5,11 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Path, Query, Request, Response
+from fastapi import Depends, Path, Query, Request, Response
 from pydantic import Field, StringConstraints
 
-from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, Router, needs
 from hetertrain_cloud.control.api.limits import caller_network, limited, limiter_of
 from hetertrain_cloud.control.db.pages import listed
 from hetertrain_cloud.control.db.tables import EnrolmentToken
@@ -34,7 +35,7 @@ _enrolling = ThreadPoolExecutor(ENROLLING_MAX, "enrolment")
 """Each waits for the broker to learn its rules, one after the other. In the threads of all other
 requests, a fleet that enrols at once would keep the API busy until its last vehicle is in.
 """
-router = APIRouter(prefix="/api/v1", tags=["enrolment"])
+router = Router("enrolment")
 ClaimId = Annotated[Name, Path(description="the enrolment token's `id`")]
 CertificateRequest = Annotated[
     str,
@@ -56,7 +57,7 @@ class RenewalRequest(Body):
     request: CertificateRequest
 
 
-@router.get("/authority")
+@router.serve(routes.show_authority)
 def show_authority(plane: Plane) -> Authority:
     """Return the authority's certificate; a node checks it against its token's fingerprint."""
     authority = plane.authority
@@ -81,7 +82,7 @@ async def show_broker(plane: Plane) -> BrokerShown:
     return BrokerShown.of(plane.advertised)
 
 
-@router.get("/claims", dependencies=[needs("claims:read")])
+@router.serve(routes.list_enrolment_tokens, needs("claims:read"))
 def list_enrolment_tokens(
     plane: Plane,
     is_usable: Annotated[
@@ -96,7 +97,7 @@ def list_enrolment_tokens(
     return listed(plane.database, query, limit, "id", ClaimShown)
 
 
-@router.post("/claims", status_code=201, dependencies=[needs("claims:write")])
+@router.serve(routes.create_enrolment_token, needs("claims:write"), status_code=201)
 def create_enrolment_token(body: NewClaim, caller: Caller, plane: Plane) -> ClaimMade:
     """Create an enrolment token. A vehicle also needs the fleet key's fingerprint, which the cloud
     never supplies: `hetertrain publisher fingerprint` prints it on a publisher's machine.
@@ -107,13 +108,13 @@ def create_enrolment_token(body: NewClaim, caller: Caller, plane: Plane) -> Clai
     return ClaimMade(claim=ClaimShown.of(claim), secret=secret, fleet_key_advice=advice)
 
 
-@router.get("/claims/{identifier}", dependencies=[needs("claims:read")])
+@router.serve(routes.show_enrolment_token, needs("claims:read"))
 def show_enrolment_token(identifier: ClaimId, plane: Plane) -> ClaimShown:
     """Show an enrolment token."""
     return ClaimShown.of(plane.database.find(EnrolmentToken, identifier))
 
 
-@router.delete("/claims/{identifier}", status_code=204, dependencies=[needs("claims:write")])
+@router.serve(routes.revoke_enrolment_token, needs("claims:write"))
 def revoke_enrolment_token(identifier: ClaimId, caller: Caller, plane: Plane) -> None:
     """Revoke an enrolment token. Nodes that have enrolled with it stay enrolled."""
     with plane.change(caller.name) as change:

@@ -1,16 +1,16 @@
 """Leaving vehicles out of a job, and letting them back in."""
 
-from fastapi import APIRouter
 from pydantic import Field
 
-from hetertrain_cloud.control.api.convention import Caller, Plane
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.control.api.convention import Caller, Plane, Router
 from hetertrain_cloud.control.api.jobs import WRITE, JobName
 from hetertrain_cloud.control.jobs import exclusion
 from hetertrain_cloud.control.operations.job_view import job_shown
 from hetertrain_cloud.schemas.fields import Body, Name
 from hetertrain_cloud.schemas.jobs import JobShown
 
-router = APIRouter(prefix="/api/v1", tags=["jobs"])
+router = Router("jobs")
 
 
 class Vehicles(Body):
@@ -19,7 +19,7 @@ class Vehicles(Body):
     nodes: list[Name] = Field(min_length=1, max_length=100, examples=[["car-4"]])
 
 
-@router.post("/jobs/{name}/exclude", dependencies=WRITE)
+@router.serve(routes.exclude_nodes, WRITE)
 def exclude_nodes(name: JobName, body: Vehicles, caller: Caller, plane: Plane) -> JobShown:
     """Exclude vehicles from a job's training, evaluation and quorums, within seconds. The newest
     version that each has not harmed is kept as a rollback target.
@@ -27,7 +27,7 @@ def exclude_nodes(name: JobName, body: Vehicles, caller: Caller, plane: Plane) -
     return job_shown(plane, exclusion.leave_out(plane.stores, caller.name, name, body.nodes))
 
 
-@router.post("/jobs/{name}/include", dependencies=WRITE)
+@router.serve(routes.include_nodes, WRITE)
 def include_nodes(name: JobName, body: Vehicles, caller: Caller, plane: Plane) -> JobShown:
     """Readmit excluded or suspended vehicles. The job no longer suspends them, or reports them as
     outliers.

@@ -3,16 +3,16 @@
 import hashlib
 from typing import Annotated
 
-from fastapi import APIRouter, Path, Request
+from fastapi import Path, Request
 from fastapi.concurrency import run_in_threadpool
 
-from hetertrain_cloud.control.api.convention import BINARY, Plane, needs
+from hetertrain_cloud.control.api.convention import BINARY, Plane, Router, needs
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.schemas.fields import like
 
 PATH = "/api/v1/files/"
 BYTES_MAX = 4 << 30
-router = APIRouter(prefix="/api/v1", tags=["jobs"])
+router = Router("jobs")
 Digest = Annotated[
     str, like(r"[0-9a-f]{64}", "a SHA-256 in hexadecimal"), Path(description="its SHA-256")
 ]

@@ -2,9 +2,10 @@
 
 from typing import Annotated
 
-from fastapi import APIRouter, Query
+from fastapi import Query
 
-from hetertrain_cloud.control.api.convention import Limit, NameCursor, Plane, needs
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.control.api.convention import Limit, NameCursor, Plane, Router, needs
 from hetertrain_cloud.control.db.tables import Node
 from hetertrain_cloud.control.nodes.fleet import NodeFilter, most
 from hetertrain_cloud.control.nodes.gateways import gateway_page
@@ -23,11 +24,11 @@ from hetertrain_cloud.schemas.fleet import (
 )
 from hetertrain_cloud.schemas.pages import Page
 
-router = APIRouter(prefix="/api/v1", tags=["fleet"], dependencies=[needs("nodes:read")])
+router = Router("fleet", needs("nodes:read"))
 Wanted = Annotated[NodeFilter, Query()]
 
 
-@router.get("/fleet")
+@router.serve(routes.show_fleet)
 def show_fleet(plane: Plane, wanted: Wanted) -> Fleet:
     """Count the fleet, or the nodes that match all filters. A large fleet is counted every few
     seconds.
@@ -53,7 +54,7 @@ def show_fleet(plane: Plane, wanted: Wanted) -> Fleet:
     return Fleet.of(counts, **shown, labels=shown_labels, left_out=left_out)
 
 
-@router.get("/fleet/positions")
+@router.serve(routes.list_positions)
 def list_positions(plane: Plane, wanted: Wanted) -> Positions:
     """List the positions of the nodes that match all filters."""
     with plane.database.read() as transaction:
@@ -67,14 +68,14 @@ def list_positions(plane: Plane, wanted: Wanted) -> Positions:
     return Positions(items=items[:POSITIONS_MAX], total=len(items))
 
 
-@router.get("/fleet/history")
+@router.serve(routes.show_history)
 def show_history(plane: Plane) -> History:
     """Show how many nodes were online and trained, and how many alerts there were, for 24 hours."""
     rows = samples(plane.database, plane.now())
     return History(items=[SampleShown.of(row) for row in rows])
 
 
-@router.get("/gateways")
+@router.serve(routes.list_gateways)
 def list_gateways(plane: Plane, limit: Limit = 50, cursor: NameCursor = None) -> Page[GatewayShown]:
     """List gateways, by name; `/nodes?cell=NAME` lists a gateway's nodes."""
     return gateway_page(plane.stores, plane.fleet, plane.live, limit, cursor)

@@ -3,18 +3,20 @@
 from collections.abc import Iterator
 from typing import Annotated, Literal
 
-from fastapi import APIRouter, Depends, Path, Query, Response
+from fastapi import Depends, Path, Query, Response
 from fastapi.responses import FileResponse
 
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.control.access.users import Principal
 from hetertrain_cloud.control.api.convention import (
-    BINARY,
     Caller,
     IfMatch,
     Limit,
     NameCursor,
     NumberCursor,
     Plane,
+    Router,
+    binary,
     needs,
     set_etag,
 )
@@ -40,12 +42,12 @@ from hetertrain_cloud.schemas.jobs import (
     UploadedCode,
 )
 
-router = APIRouter(prefix="/api/v1", tags=["jobs"])
-READ, WRITE = [needs("jobs:read")], [needs("jobs:write")]
+router = Router("jobs")
+READ, WRITE = needs("jobs:read"), needs("jobs:write")
 JobName = Annotated[Name, Path(description="the job's name")]
 
 
-@router.get("/job-schema", dependencies=READ)
+@router.serve(routes.show_job_schema, READ)
 def show_job_schema(
     plane: Plane,
     job: Annotated[
@@ -63,13 +65,13 @@ def show_job_schema(
     return JobForm(specification=schema, parameters=parameters, presets=rules.presets())
 
 
-@router.get("/uploaded-code", dependencies=READ)
+@router.get("/uploaded-code", dependencies=[READ])
 def list_uploaded_code(plane: Plane) -> list[UploadedCode]:
     """List the jobs whose uploaded code a new job can use, the newest first."""
     return job_code.uploaded_code(plane.database)
 
 
-@router.get("/jobs", dependencies=READ)
+@router.serve(routes.list_jobs, READ)
 def list_jobs(
     plane: Plane,
     sort: Annotated[
@@ -83,7 +85,7 @@ def list_jobs(
     return job_page(plane, limit, cursor, is_by_name=sort == "name")
 
 
-@router.post("/jobs", status_code=201, dependencies=WRITE)
+@router.serve(routes.create_job, WRITE, status_code=201)
 def create_job(body: rules.NewJob, caller: Caller, plane: Plane) -> JobShown:
     """Create a job without starting it. Creating the same job again changes nothing. The cloud
     builds a package's model and converts `initial_model` to it, which may take a minute. It refuses
@@ -123,16 +125,8 @@ def _source_in_path(
         yield found
 
 
-@router.get(
-    "/initial-models/{source}",
-    response_class=FileResponse,
-    dependencies=READ,
-    responses={
-        200: {
-            "description": "the model, safetensors",
-            "content": {"application/octet-stream": BINARY},
-        }
-    },
+@router.serve_file(
+    routes.download_initial_model, READ, responses={200: binary("the model, safetensors")}
 )
 def download_initial_model(found: Annotated[ModelSource, Depends(_source_in_path)]) -> FileResponse:
     """Download the weights that an `initial_model` names, before their conversion. A job's version
@@ -141,7 +135,7 @@ def download_initial_model(found: Annotated[ModelSource, Depends(_source_in_path
     return FileResponse(found.file, media_type="application/octet-stream")
 
 
-@router.get("/jobs/{name}", dependencies=READ)
+@router.serve(routes.show_job, READ)
 def show_job(name: JobName, plane: Plane, response: Response) -> JobShown:
     """Show a job, and what it waits for."""
     job = plane.database.find(Job, name)
@@ -149,7 +143,7 @@ def show_job(name: JobName, plane: Plane, response: Response) -> JobShown:
     return job_shown(plane, job)
 
 
-@router.put("/jobs/{name}", dependencies=WRITE)
+@router.serve(routes.change_job, WRITE)
 def change_job(
     name: JobName,
     body: rules.JobSpecification,
@@ -173,7 +167,7 @@ def change_job(
     return _with_model(plane, job, settled)
 
 
-@router.delete("/jobs/{name}", status_code=204, dependencies=WRITE)
+@router.serve(routes.delete_job, WRITE)
 def delete_job(
     name: JobName,
     caller: Caller,
@@ -186,19 +180,19 @@ def delete_job(
     operations.delete_job(plane, caller.name, name, is_confirmed=confirm)
 
 
-@router.post("/jobs/{name}/start", dependencies=WRITE)
+@router.serve(routes.start_job, WRITE)
 def start_job(name: JobName, caller: Caller, plane: Plane) -> JobShown:
     """Start a job, or continue one that is paused, stopped or completed; within seconds."""
     return _order(plane, caller.name, name, "start")
 
 
-@router.post("/jobs/{name}/pause", dependencies=WRITE)
+@router.serve(routes.pause_job, WRITE)
 def pause_job(name: JobName, caller: Caller, plane: Plane) -> JobShown:
     """Pause a running job, within seconds, whether or not its nodes are online."""
     return _order(plane, caller.name, name, "pause")
 
 
-@router.post("/jobs/{name}/stop", dependencies=WRITE)
+@router.serve(routes.stop_job, WRITE)
 def stop_job(name: JobName, caller: Caller, plane: Plane) -> JobShown:
     """Stop a job, within seconds, whether or not its nodes are online."""
     return _order(plane, caller.name, name, "stop")
@@ -210,7 +204,7 @@ def _order(plane: ControlPlane, actor: str, name: str, action: rules.Action) -> 
     return job_shown(plane, job)
 
 
-@router.get("/jobs/{name}/refusals", dependencies=READ)
+@router.serve(routes.list_refusals, READ)
 def list_refusals(
     name: JobName,
     plane: Plane,

@@ -2,9 +2,10 @@
 
 from typing import Annotated
 
-from fastapi import APIRouter, Path
+from fastapi import Path
 
-from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, Router, needs
 from hetertrain_cloud.control.api.jobs import JobName
 from hetertrain_cloud.control.api.versions import VersionNumber
 from hetertrain_cloud.control.db.pages import listed, newest_first
@@ -31,8 +32,8 @@ from hetertrain_core.privacy.evaluation import Evaluation
 from hetertrain_core.privacy.plan import Terms
 from hetertrain_core.privacy.statistics import Definition
 
-router = APIRouter(prefix="/api/v1", tags=["queries"])
-READ, WRITE = [needs("jobs:read")], [needs("jobs:write")]
+router = Router("queries")
+READ, WRITE = needs("jobs:read"), needs("jobs:write")
 QueryName = Annotated[Name, Path(description="the query's name")]
 
 
@@ -83,7 +84,7 @@ def _shown(question: QueryRow) -> QuestionShown:
     return QuestionShown.of(question, result=result or None, **asked)
 
 
-@router.post("/jobs/{name}/versions/{version}/evaluation-previews", dependencies=WRITE)
+@router.serve(routes.preview_evaluation, WRITE)
 def preview_evaluation(
     name: JobName, version: VersionNumber, body: NewEvaluation, plane: Plane
 ) -> QuestionPreview:
@@ -92,7 +93,7 @@ def preview_evaluation(
     return QuestionPreview.of(question, **_asked(question))
 
 
-@router.post("/jobs/{name}/versions/{version}/evaluations", status_code=201, dependencies=WRITE)
+@router.serve(routes.create_evaluation, WRITE, status_code=201)
 def create_evaluation(
     name: JobName, version: VersionNumber, body: NewEvaluation, caller: Caller, plane: Plane
 ) -> QuestionShown:
@@ -104,7 +105,7 @@ def create_evaluation(
     )
 
 
-@router.post("/question-previews", dependencies=WRITE)
+@router.serve(routes.preview_query, WRITE)
 def preview_query(body: NewQuestion, plane: Plane) -> QuestionPreview:
     """Preview a query's cost and expected errors. No vehicle is asked."""
     with plane.database.read() as transaction:
@@ -112,13 +113,13 @@ def preview_query(body: NewQuestion, plane: Plane) -> QuestionPreview:
     return QuestionPreview.of(question, **_asked(question))
 
 
-@router.post("/questions", status_code=201, dependencies=WRITE)
+@router.serve(routes.create_query, WRITE, status_code=201)
 def create_query(body: NewQuestion, caller: Caller, plane: Plane) -> QuestionShown:
     """Query the fleet's tables. Each vehicle that answers spends ε permanently."""
     return _shown(rules.ask(plane.stores, plane.key_holders, caller.name, body))
 
 
-@router.get("/questions", dependencies=READ)
+@router.serve(routes.list_queries, READ)
 def list_queries(
     plane: Plane, limit: Limit = 50, cursor: NameCursor = None
 ) -> Page[QuestionListed]:
@@ -126,13 +127,13 @@ def list_queries(
     return listed(plane.database, newest_first(QueryRow, cursor), limit, "name", _listed)
 
 
-@router.get("/questions/{name}", dependencies=READ)
+@router.serve(routes.show_query, READ)
 def show_query(name: QueryName, plane: Plane) -> QuestionShown:
     """Show a query's progress or result."""
     return _shown(plane.database.find(QueryRow, name))
 
 
-@router.post("/questions/{name}/close", dependencies=WRITE)
+@router.serve(routes.close_query, WRITE)
 def close_query(name: QueryName, caller: Caller, plane: Plane) -> QuestionShown:
     """Close a query, and compute its result from the answers so far."""
     with plane.change(caller.name) as change:
@@ -140,7 +141,7 @@ def close_query(name: QueryName, caller: Caller, plane: Plane) -> QuestionShown:
     return _shown(question)
 
 
-@router.post("/questions/{name}/cancel", dependencies=WRITE)
+@router.serve(routes.cancel_query, WRITE)
 def cancel_query(name: QueryName, caller: Caller, plane: Plane) -> QuestionShown:
     """Cancel a query without a result; vehicles that have answered get no ε back."""
     with plane.change(caller.name) as change:
@@ -148,7 +149,7 @@ def cancel_query(name: QueryName, caller: Caller, plane: Plane) -> QuestionShown
     return _shown(question)
 
 
-@router.delete("/questions/{name}", status_code=204, dependencies=WRITE)
+@router.serve(routes.delete_query, WRITE)
 def delete_query(name: QueryName, caller: Caller, plane: Plane) -> None:
     """Delete a query that has ended, and its result."""
     with plane.change(caller.name) as change:

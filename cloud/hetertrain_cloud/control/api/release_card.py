@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from fastapi import APIRouter
 from fastapi.responses import FileResponse, StreamingResponse
 
-from hetertrain_cloud.control.api.convention import BINARY, Plane
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.control.api.convention import Plane, Router, binary
 from hetertrain_cloud.control.api.files import Digest
 from hetertrain_cloud.control.api.releases import READ, WRITE, ReleaseName
 from hetertrain_cloud.control.db.problems import not_found
@@ -19,10 +19,10 @@ from hetertrain_core.releases.messages import TaskPackage
 from hetertrain_core.releases.release import Manifest
 
 BLOCK_BYTES = 1 << 20
-router = APIRouter(prefix="/api/v1", tags=["releases"])
+router = Router("releases")
 
 
-@router.get("/releases/{name}/proof", dependencies=READ)
+@router.serve(routes.show_proof, READ)
 def show_proof(name: ReleaseName, plane: Plane) -> Proof:
     """Show a release's signature and what it covers. `hetertrain release card` verifies it, and
     `release promote --from` and `release retry --from` sign its manifest again.
@@ -30,11 +30,8 @@ def show_proof(name: ReleaseName, plane: Plane) -> Proof:
     return release_view.proof(plane.database, name)
 
 
-@router.get(
-    "/releases/{name}/code",
-    response_class=StreamingResponse,
-    dependencies=WRITE,
-    responses={200: {"description": "a ZIP archive", "content": {"application/zip": BINARY}}},
+@router.serve_file(
+    routes.download_code, WRITE, responses={200: binary("a ZIP archive", "application/zip")}
 )
 def download_code(name: ReleaseName, plane: Plane) -> StreamingResponse:
     """Download the code that trained a release. The archive's SHA-256 is `origin.code`."""
@@ -46,12 +43,7 @@ def download_code(name: ReleaseName, plane: Plane) -> StreamingResponse:
     return StreamingResponse(_archive(path), media_type="application/zip")
 
 
-@router.get(
-    "/releases/{name}/files/{digest}",
-    response_class=FileResponse,
-    dependencies=WRITE,
-    responses={200: {"description": "the file", "content": {"application/octet-stream": BINARY}}},
-)
+@router.serve_file(routes.download_release_file, WRITE, responses={200: binary("the file")})
 def download_release_file(name: ReleaseName, digest: Digest, plane: Plane) -> FileResponse:
     """Download a file of a release's manifest, or its signed package, by the SHA-256."""
     release = plane.database.find(Release, name)

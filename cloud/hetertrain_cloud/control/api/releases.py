@@ -2,11 +2,12 @@
 
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Path, Query, Request
+from fastapi import Depends, Path, Query, Request
 from pydantic import Base64Bytes, Field, field_validator
 
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.control.access.pki import publisher_list
-from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
+from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, Router, needs
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.plane import ControlPlane
@@ -26,8 +27,8 @@ from hetertrain_cloud.schemas.releases import (
 )
 from hetertrain_core.releases.release import without_interface
 
-router = APIRouter(prefix="/api/v1", tags=["releases"])
-READ, WRITE = [needs("releases:read")], [needs("releases:write")]
+router = Router("releases")
+READ, WRITE = needs("releases:read"), needs("releases:write")
 ReleaseName = Annotated[
     str, like(r"[A-Za-z0-9][A-Za-z0-9._-]{0,75}", "MODEL-NUMBER"), Path(description="its name")
 ]
@@ -60,7 +61,7 @@ class NewPublishers(Body):
     publishers: Base64Bytes = Field(strict=False, description="`publishers.frame` in Base64")
 
 
-@router.get("/releases", dependencies=READ)
+@router.serve(routes.list_releases, READ)
 def list_releases(
     plane: Plane,
     job: Annotated[Name | None, Query(description="filter by job")] = None,
@@ -71,27 +72,27 @@ def list_releases(
     return release_view.page(plane.database, job, limit, cursor or 0)
 
 
-@router.get("/fleet/models", dependencies=READ)
+@router.serve(routes.list_models_in_use, READ)
 def list_models_in_use(plane: Plane) -> ModelsInUse:
     """List the releases that vehicles run, each with its held-out and its production error."""
     return in_use.models_in_use(plane.database)
 
 
-@router.post("/release-previews", dependencies=WRITE)
+@router.serve(routes.preview_release, WRITE)
 def preview_release(body: rules.Audience, plane: Plane) -> ReleasePreview:
     """Count the vehicles that a release would be for. Nothing is created."""
     with plane.database.read() as transaction:
         return rules.preview(transaction, body)
 
 
-@router.post("/releases", status_code=201, dependencies=WRITE)
+@router.serve(routes.create_release, WRITE, status_code=201)
 def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> ReleaseStory:
     """Create a release. It is exported next, and then waits for a publisher's signature."""
     release = creation.create(plane.stores, plane.fleet, plane.key_holders, caller.name, body)
     return _story(plane, release)
 
 
-@router.get("/releases/{name}", dependencies=READ)
+@router.serve(routes.show_release, READ)
 def show_release(name: ReleaseName, plane: Plane, is_older: IsOlder) -> ReleaseStory:
     """Show a release: its origin, its approvals and its results."""
     story = _story(plane, plane.database.find(Release, name))
@@ -100,7 +101,7 @@ def show_release(name: ReleaseName, plane: Plane, is_older: IsOlder) -> ReleaseS
     return story
 
 
-@router.get("/releases/{name}/vehicles", dependencies=READ)
+@router.serve(routes.list_vehicles, READ)
 def list_vehicles(
     name: ReleaseName, plane: Plane, limit: Limit = 50, cursor: NameCursor = None
 ) -> Page[VehicleShown]:
@@ -108,7 +109,7 @@ def list_vehicles(
     return release_view.vehicles(plane.database, name, limit, cursor)
 
 
-@router.put("/releases/{name}/measurement", dependencies=WRITE)
+@router.serve(routes.measure_release, WRITE)
 def measure_release(
     name: ReleaseName, body: measurements.NewMeasurement, caller: Caller, plane: Plane
 ) -> ReleaseStory:
@@ -121,7 +122,7 @@ def measure_release(
     return _story(plane, release)
 
 
-@router.put("/releases/{name}/signature", dependencies=WRITE)
+@router.serve(routes.sign_release, WRITE)
 def sign_release(
     name: ReleaseName, body: NewSignature, caller: Caller, plane: Plane, is_older: IsOlder
 ) -> ReleaseStory:
@@ -136,7 +137,7 @@ def sign_release(
     return _story(plane, release)
 
 
-@router.post("/releases/{name}/promote", dependencies=WRITE)
+@router.serve(routes.promote_release, WRITE)
 def promote_release(
     name: ReleaseName, body: NewPromotion, caller: Caller, plane: Plane
 ) -> ReleaseStory:
@@ -148,7 +149,7 @@ def promote_release(
     return _story(plane, release)
 
 
-@router.post("/releases/{name}/retry", dependencies=WRITE)
+@router.serve(routes.retry_release, WRITE)
 def retry_release(name: ReleaseName, body: NewRetry, caller: Caller, plane: Plane) -> ReleaseStory:
     """Offer a release again to the vehicles that have rolled it back by themselves.
     `hetertrain release retry --from` prints this request's body.
@@ -158,7 +159,7 @@ def retry_release(name: ReleaseName, body: NewRetry, caller: Caller, plane: Plan
     return _story(plane, release)
 
 
-@router.post("/releases/{name}/approve", dependencies=WRITE)
+@router.serve(routes.approve_release, WRITE)
 def approve_release(name: ReleaseName, caller: Caller, plane: Plane) -> ReleaseStory:
     """Approve a release that somebody else has created."""
     with plane.change(caller.name) as change:
@@ -167,7 +168,7 @@ def approve_release(name: ReleaseName, caller: Caller, plane: Plane) -> ReleaseS
     return _story(plane, release)
 
 
-@router.post("/releases/{name}/take-back", dependencies=[needs("releases:rollback")])
+@router.serve(routes.roll_back_release, needs("releases:rollback"))
 def roll_back_release(
     name: ReleaseName, body: WhyBack, caller: Caller, plane: Plane
 ) -> ReleaseStory:
@@ -182,7 +183,7 @@ def roll_back_release(
     return _story(plane, plane.stores.change_urgently(caller.name, roll_back))
 
 
-@router.put("/publishers", status_code=204, dependencies=WRITE)
+@router.serve(routes.announce_publishers, WRITE)
 def announce_publishers(body: NewPublishers, caller: Caller, plane: Plane) -> None:
     """Send the list of publishers to all vehicles, so that they learn of a revocation. Replacing
     the list of another fleet key also needs `users:write`.

@@ -2,11 +2,12 @@
 
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Path, Query
+from fastapi import Depends, Path, Query
 from pydantic import Field, StringConstraints
 
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.control import shards
-from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, needs
+from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, Router, needs
 from hetertrain_cloud.control.api.limits import limited
 from hetertrain_cloud.control.db.pages import by_name, listed
 from hetertrain_cloud.control.db.tables import Shard
@@ -19,8 +20,8 @@ from hetertrain_core.protocol.exchanges.shards import CELLS_MAX
 
 CHECK_INS_PER_MINUTE = int(2 * CELLS_MAX * 60 / CHECK_IN_SECONDS)
 """Behind one proxy, all cells have the same address."""
-router = APIRouter(prefix="/api/v1", tags=["shards"])
-READ, WRITE = [needs("nodes:read")], [needs("nodes:write")]
+router = Router("shards")
+READ, WRITE = needs("nodes:read"), needs("nodes:write")
 ShardName = Annotated[Name, Path(description="the name of the shard or depot")]
 
 
@@ -48,20 +49,20 @@ def show_time(plane: Plane) -> CloudTime:
     return CloudTime(seconds=int(plane.now().timestamp()))
 
 
-@router.get("/cells", dependencies=READ)
+@router.serve(routes.list_shards, READ)
 def list_shards(plane: Plane, limit: Limit = 50, cursor: NameCursor = None) -> Page[CellShown]:
     """List a data centre's shards, by name."""
     query = by_name(Shard, cursor)
     return listed(plane.database, query, limit, "name", operations.describer(plane))
 
 
-@router.get("/cells/{name}", dependencies=READ)
+@router.serve(routes.show_shard, READ)
 def show_shard(name: ShardName, plane: Plane) -> CellShown:
     """Show a shard."""
     return operations.describer(plane)(plane.database.find(Shard, name))
 
 
-@router.post("/cells/{name}/drain", dependencies=WRITE)
+@router.serve(routes.drain_shard, WRITE)
 def drain_shard(name: ShardName, caller: Caller, plane: Plane) -> CellShown:
     """Drain a shard until it is resumed: move its vehicles, and forward its backlog."""
     with plane.change(caller.name) as change:
@@ -69,7 +70,7 @@ def drain_shard(name: ShardName, caller: Caller, plane: Plane) -> CellShown:
     return operations.describer(plane)(cell)
 
 
-@router.post("/cells/{name}/resume", dependencies=WRITE)
+@router.serve(routes.resume_shard, WRITE)
 def resume_shard(name: ShardName, caller: Caller, plane: Plane) -> CellShown:
     """Return a drained shard to service."""
     with plane.change(caller.name) as change:
@@ -77,7 +78,7 @@ def resume_shard(name: ShardName, caller: Caller, plane: Plane) -> CellShown:
     return operations.describer(plane)(cell)
 
 
-@router.delete("/cells/{name}", status_code=204, dependencies=WRITE)
+@router.serve(routes.remove_shard, WRITE)
 def remove_shard(
     name: ShardName,
     caller: Caller,

@@ -1,9 +1,9 @@
 """Supervisors, and the moving of jobs between them; only with a ``store_url``."""
 
-from fastapi import APIRouter
 from pydantic import Field
 
-from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane
+from hetertrain_cloud.client import routes
+from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Plane, Router
 from hetertrain_cloud.control.api.jobs import READ, WRITE, JobName
 from hetertrain_cloud.control.bucket import placement
 from hetertrain_cloud.control.db.problems import conflict
@@ -13,7 +13,7 @@ from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.schemas.pages import Page
 from hetertrain_cloud.schemas.system import SupervisorShown
 
-router = APIRouter(prefix="/api/v1", tags=["jobs"])
+router = Router("jobs")
 
 
 class Move(Body):
@@ -27,7 +27,7 @@ class Move(Body):
     )
 
 
-@router.get("/supervisors", dependencies=READ)
+@router.serve(routes.list_supervisors, READ)
 def list_supervisors(
     plane: Plane, limit: Limit = 50, cursor: NameCursor = None
 ) -> Page[SupervisorShown]:
@@ -35,7 +35,7 @@ def list_supervisors(
     return placement.supervisor_page(plane.database, plane.now(), limit, cursor)
 
 
-@router.post("/jobs/{name}/move", dependencies=WRITE)
+@router.serve(routes.move_job, WRITE)
 def move_job(name: JobName, body: Move, caller: Caller, plane: Plane) -> JobShown:
     """Move a job to another supervisor. Unless it is forced, no acknowledged update is lost; else
     the job's `warnings` say what is.

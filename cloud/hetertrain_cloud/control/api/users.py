@@ -3,9 +3,10 @@
 from datetime import timedelta
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Path, Query, Request, Response
+from fastapi import Depends, Path, Query, Request, Response
 from pydantic import Field, StringConstraints
 
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.control.access import users
 from hetertrain_cloud.control.access.users import NewToken, Principal
 from hetertrain_cloud.control.api.convention import (
@@ -15,6 +16,7 @@ from hetertrain_cloud.control.api.convention import (
     Limit,
     NameCursor,
     Plane,
+    Router,
     needs,
     plane_of,
     set_etag,
@@ -55,7 +57,7 @@ OwnPassword = Annotated[
     ),
 ]
 TokenId = Annotated[Name, Path(description="the API token's `id`")]
-router = APIRouter(prefix="/api/v1", tags=["users"])
+router = Router("users")
 
 
 class NewUser(Body):
@@ -108,17 +110,15 @@ class FilterChange(Body):
     ]
 
 
-@router.post(
-    "/bootstrap", status_code=201, dependencies=[Depends(limited("bootstrap", LOGINS_PER_MINUTE))]
+@router.serve(
+    routes.create_first_admin, Depends(limited("bootstrap", LOGINS_PER_MINUTE)), status_code=201
 )
 def create_first_admin(body: FirstAdmin, plane: Plane, request: Request) -> UserShown:
     """Create the first admin, with the one-time token that the server wrote at its first start."""
     return _shown(request, logins.create_first_admin(plane, body.token, body.name, body.password))
 
 
-@router.post(
-    "/sessions", status_code=201, dependencies=[Depends(limited("login", LOGINS_PER_MINUTE))]
-)
+@router.serve(routes.log_in, Depends(limited("login", LOGINS_PER_MINUTE)), status_code=201)
 def log_in(body: Credentials, request: Request, response: Response) -> SessionShown:
     """Log in; the answer sets a cookie."""
     return show_session(response, *_passwords(request).log_in(body.name, body.password))
@@ -144,7 +144,7 @@ def _shown(request: Request, user: User) -> UserShown:
     return UserShown.of(user, locked_until=until, is_confirmed=is_confirmed)
 
 
-@router.delete("/sessions/current", status_code=204)
+@router.serve(routes.log_out)
 def log_out(caller: Caller, plane: Plane, response: Response) -> None:
     """Log out."""
     if (session := caller.session) is not None:
@@ -154,20 +154,20 @@ def log_out(caller: Caller, plane: Plane, response: Response) -> None:
         response.delete_cookie(SESSION_COOKIE, path="/")
 
 
-@router.get("/me")
+@router.serve(routes.who_am_i)
 def who_am_i(caller: Caller) -> Me:
     """Show the caller and the caller's rights."""
     csrf_token = caller.session and users.csrf_token_of(caller.session)
     return Me.of(caller, rights=sorted(caller.rights), csrf_token=csrf_token)
 
 
-@router.put("/me/password", status_code=204)
+@router.serve(routes.change_own_password)
 def change_own_password(body: PasswordChange, caller: Caller, request: Request) -> None:
     """Change your own password, in a session. All your other sessions and API tokens end."""
     _passwords(request).change_own(caller, body.old, body.new)
 
 
-@router.get("/users", dependencies=[needs("users:read")])
+@router.serve(routes.list_users, needs("users:read"))
 def list_users(
     plane: Plane, request: Request, limit: Limit = 50, cursor: NameCursor = None
 ) -> Page[UserShown]:
@@ -176,7 +176,7 @@ def list_users(
     return listed(plane.database, query, limit, "name", lambda user: _shown(request, user))
 
 
-@router.post("/users", status_code=201, dependencies=[needs("users:write")])
+@router.serve(routes.create_user, needs("users:write"), status_code=201)
 def create_user(body: NewUser, caller: Caller, plane: Plane, request: Request) -> UserShown:
     """Add a user."""
     _passwords(request).require(caller, body.own_password)
@@ -197,7 +197,7 @@ def show_user(name: UserName, plane: Plane, request: Request, response: Response
     return _shown(request, user)
 
 
-@router.patch("/users/{name}", dependencies=[needs("users:write")])
+@router.serve(routes.change_user, needs("users:write"))
 def change_user(
     name: UserName,
     body: UserChange,
@@ -222,7 +222,7 @@ def change_user(
     return _shown(request, user)
 
 
-@router.get("/tokens")
+@router.serve(routes.list_tokens)
 def list_tokens(
     caller: Caller,
     plane: Plane,
@@ -235,7 +235,7 @@ def list_tokens(
     return listed(plane.database, query, limit, "id", TokenShown)
 
 
-@router.post("/tokens", status_code=201)
+@router.serve(routes.create_token, status_code=201)
 def create_token(body: NewToken, caller: Caller, plane: Plane) -> TokenMade:
     """Create an API token with some of your own rights."""
     token, secret = plane.stores.change_urgently(  # Each ``hetertrain login`` makes one.
@@ -244,14 +244,14 @@ def create_token(body: NewToken, caller: Caller, plane: Plane) -> TokenMade:
     return TokenMade(token=TokenShown.of(token), secret=secret)
 
 
-@router.delete("/tokens/{identifier}", status_code=204)
+@router.serve(routes.revoke_token)
 def revoke_token(identifier: TokenId, caller: Caller, plane: Plane) -> None:
     """Revoke an API token."""
     with plane.change(caller.name) as change:
         users.revoke_token(change, caller, identifier)
 
 
-@router.get("/me/filters", dependencies=[needs("nodes:read")])
+@router.serve(routes.list_filters, needs("nodes:read"))
 def list_filters(caller: Caller, plane: Plane) -> Filters:
     """List your own saved filters."""
     with plane.database.read() as transaction:
@@ -262,7 +262,7 @@ def list_filters(caller: Caller, plane: Plane) -> Filters:
 FilterName = Annotated[Title, Path(description="the filter's name")]
 
 
-@router.put("/me/filters/{name}", dependencies=[needs("nodes:read")])
+@router.serve(routes.save_filter, needs("nodes:read"))
 def save_filter(name: FilterName, body: FilterChange, caller: Caller, plane: Plane) -> FilterShown:
     """Save a filter, replacing yours of the same name. This needs a session, not a token."""
     _require_session(caller)
@@ -271,7 +271,7 @@ def save_filter(name: FilterName, body: FilterChange, caller: Caller, plane: Pla
     return FilterShown.of(row)
 
 
-@router.delete("/me/filters/{name}", status_code=204, dependencies=[needs("nodes:read")])
+@router.serve(routes.delete_filter, needs("nodes:read"))
 def delete_filter(name: FilterName, caller: Caller, plane: Plane) -> None:
     """Delete one of your filters. This needs a session, not a token."""
     _require_session(caller)

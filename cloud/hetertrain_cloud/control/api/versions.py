@@ -3,16 +3,18 @@
 from pathlib import Path as FilePath
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Path, Query
+from fastapi import Depends, Path, Query
 from fastapi.responses import FileResponse
 
+from hetertrain_cloud.client import routes
 from hetertrain_cloud.control.api.convention import (
-    BINARY,
     Caller,
     Limit,
     NameCursor,
     NumberCursor,
     Plane,
+    Router,
+    binary,
     needs,
 )
 from hetertrain_cloud.control.api.jobs import JobName
@@ -41,9 +43,13 @@ from hetertrain_cloud.schemas.versions import (
 from hetertrain_cloud.store.checkpoints import checkpoint_path
 from hetertrain_core.protocol.messages import MetricName
 
-router = APIRouter(prefix="/api/v1", tags=["versions"])
-READ, WRITE = [needs("versions:read")], [needs("versions:write")]
+router = Router("versions")
+READ, WRITE = needs("versions:read"), needs("versions:write")
 METRICS_MAX = 5000
+_MODEL = {
+    200: binary("the model, safetensors; honours Range and If-Range"),
+    206: binary("the requested byte range"),
+}
 
 
 def _number_in_path(
@@ -55,7 +61,7 @@ def _number_in_path(
 VersionNumber = Annotated[int, Depends(_number_in_path)]
 
 
-@router.get("/jobs/{name}/versions", dependencies=READ)
+@router.serve(routes.list_versions, READ)
 def list_versions(
     name: JobName,
     plane: Plane,
@@ -68,7 +74,7 @@ def list_versions(
     return version_view.page(plane.stores, name, limit, cursor, is_kept=is_kept, is_best=is_best)
 
 
-@router.get("/jobs/{name}/metrics", dependencies=READ)
+@router.serve(routes.list_metrics, READ)
 def list_metrics(
     name: JobName,
     plane: Plane,
@@ -107,7 +113,7 @@ def list_metrics(
     return measurements(history, rows)
 
 
-@router.get("/jobs/{name}/milestones", dependencies=READ)
+@router.serve(routes.show_milestones, READ)
 def show_milestones(
     name: JobName,
     caller: Caller,
@@ -124,13 +130,13 @@ def show_milestones(
     return version_view.milestones(plane.stores, name, after, with_releases=may)
 
 
-@router.get("/jobs/{name}/versions/{version}", dependencies=READ)
+@router.serve(routes.show_version, READ)
 def show_version(name: JobName, version: VersionNumber, plane: Plane) -> VersionWithContributions:
     """Show a version and the updates that went into it."""
     return version_view.details(plane.stores, name, version)
 
 
-@router.get("/jobs/{name}/versions/{version}/groups", dependencies=READ)
+@router.serve(routes.list_groups, READ)
 def list_groups(
     name: JobName,
     version: VersionNumber,
@@ -150,7 +156,7 @@ def list_groups(
     return Page(items=items, next_cursor=None)
 
 
-@router.get("/jobs/{name}/versions/{version}/spread", dependencies=READ)
+@router.serve(routes.show_spread, READ)
 def show_spread(
     name: JobName,
     version: VersionNumber,
@@ -164,7 +170,7 @@ def show_spread(
     return read_spread(plane.history(name), headline, version, metric)
 
 
-@router.get("/jobs/{name}/versions/{version}/results", dependencies=READ)
+@router.serve(routes.list_results, READ)
 def list_results(
     name: JobName,
     version: VersionNumber,
@@ -178,9 +184,7 @@ def list_results(
     return version_view.node_results(plane.stores, name, version, limit, cursor)
 
 
-@router.head(
-    "/jobs/{name}/versions/{version}/model", response_class=FileResponse, dependencies=READ
-)
+@router.serve_file(routes.ready_model, READ)
 def ready_model(name: JobName, version: VersionNumber, plane: Plane) -> FileResponse:
     """Prepare a version's model for a download or a rollback. It stays available while up to eight
     others are requested.
@@ -188,21 +192,7 @@ def ready_model(name: JobName, version: VersionNumber, plane: Plane) -> FileResp
     return download_model(name, version, plane)
 
 
-@router.get(
-    "/jobs/{name}/versions/{version}/model",
-    response_class=FileResponse,
-    dependencies=READ,
-    responses={
-        200: {
-            "description": "the model, safetensors; honours Range and If-Range",
-            "content": {"application/octet-stream": BINARY},
-        },
-        206: {
-            "description": "the requested byte range",
-            "content": {"application/octet-stream": BINARY},
-        },
-    },
-)
+@router.serve_file(routes.download_model, READ, responses=_MODEL)
 def download_model(name: JobName, version: VersionNumber, plane: Plane) -> FileResponse:
     """Download a version's model as safetensors."""
     path = versions.require_model(plane.stores, name, version)
@@ -210,13 +200,13 @@ def download_model(name: JobName, version: VersionNumber, plane: Plane) -> FileR
     return FileResponse(path, media_type="application/octet-stream", filename=filename)
 
 
-@router.post("/jobs/{name}/versions/{version}/promote", dependencies=WRITE)
+@router.serve(routes.keep_version, WRITE)
 def keep_version(name: JobName, version: VersionNumber, caller: Caller, plane: Plane) -> JobShown:
     """Keep a version's model permanently."""
     return job_shown(plane, versions.keep(plane.stores, caller.name, name, version))
 
 
-@router.post("/jobs/{name}/versions/{version}/rollback", dependencies=WRITE)
+@router.serve(routes.roll_back, WRITE)
 def roll_back(name: JobName, version: VersionNumber, caller: Caller, plane: Plane) -> JobShown:
     """Roll a job back to an older version: its model becomes the job's next version, in a new
     run.

@@ -1,6 +1,5 @@
 """The typed client agrees with the server, and reads the responses of other versions."""
 
-import re
 from copy import deepcopy
 from datetime import UTC, datetime
 
@@ -9,29 +8,21 @@ import pytest
 from hetertrain_cloud.client import routes
 from hetertrain_cloud.client.parsing import as_sent, parse
 from hetertrain_cloud.client.request import Route
-from hetertrain_cloud.control.api.app import PARTS
+from hetertrain_cloud.control.api.app import ROUTERS
 from hetertrain_cloud.schemas.jobs import JobShown
 from hetertrain_cloud.schemas.nodes import NodeShown
 from hetertrain_cloud.schemas.system import Verification
 
 
-def unnamed(path):
-    return re.sub(r"\{\w+\}", "*", path)
-
-
-def test_each_route_has_the_method_path_and_model_of_its_handler():
-    served = {
-        each.name: (*each.methods, unnamed(each.path), each.response_model or type(None))
-        for part in PARTS
-        for each in part.router.routes
-    }
+def test_each_route_is_served_by_the_handler_of_its_name():
+    served = {each.name: (*each.methods, each.path) for part in ROUTERS for each in part.routes}
     ours = {
-        name: (each.method, unnamed(f"/api/v1{each.template}"), each.model())
+        name: (each.method, f"/api/v1{each.template}")
         for name, each in vars(routes).items()
         if isinstance(each, Route)
     }
     assert "show_job" in ours
-    assert ours == {name: served[name] for name in ours}
+    assert ours.items() <= served.items()
 
 
 def test_a_name_stays_in_its_segment_of_the_path():
