@@ -24,11 +24,11 @@ from typing import IO, Any
 from PIL import Image
 from playwright.sync_api import Browser
 
+from hetertrain_bench.browser import chromium
 from hetertrain_cloud.console.view import THEME_COOKIE
 from hetertrain_core.base.errors import HetertrainError
 from hetertrain_core.storage.outputs import check_file
 from hetertrain_lab.cli import VEHICLES_WITH_CONSOLE
-from hetertrain_lab.demo.browser import chromium
 from hetertrain_lab.demo.console_demo import free_port, is_open, running_console
 from hetertrain_lab.demo.run import DemoSettings
 

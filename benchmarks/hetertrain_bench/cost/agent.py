@@ -20,12 +20,12 @@ from torch import nn
 from hetertrain._task import Node
 from hetertrain_bench.cost.codec import RESNET18_PARAMETERS
 from hetertrain_bench.harness import Bench, Results, running, seconds_of
+from hetertrain_bench.usage import cpu_seconds, memory_mib
 from hetertrain_core.base.errors import HetertrainError
 from hetertrain_core.protocol.messages import TrainCommand
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
 from hetertrain_core.transport.pipes.pipe import AgentEnd, TrainerReady
 from hetertrain_core.transport.pipes.shared_memory import new_memory
-from hetertrain_lab.demo.machine import cpu_seconds, memory_mib
 from hetertrain_lab.demo.monitor import Monitor, await_condition
 from hetertrain_lab.digits import DigitsTask
 from hetertrain_lab.driving import Batch

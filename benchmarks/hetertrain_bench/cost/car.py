@@ -18,6 +18,7 @@ from functools import partial
 from hetertrain_bench.cost.metered_car import Cost, MeteredCar
 from hetertrain_bench.harness import Bench, Results
 from hetertrain_bench.launcher import secured_cloud
+from hetertrain_bench.usage import memory_mib
 from hetertrain_cloud.evaluation.on_nodes import SPACING_SECONDS_MIN
 from hetertrain_cloud.evaluation.rounds import spacing_seconds
 from hetertrain_core.aggregation.pacing.turns import Turns
@@ -27,7 +28,6 @@ from hetertrain_core.identity.control import ControlClient
 from hetertrain_core.learning.recipe import DAY, RECIPE
 from hetertrain_core.link.service import first_state
 from hetertrain_core.protocol.messages import Mode, Need
-from hetertrain_lab.demo.machine import memory_mib
 from hetertrain_lab.demo.monitor import await_condition
 from hetertrain_lab.demo.proxy import ShapingProxy
 

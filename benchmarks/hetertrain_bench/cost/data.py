@@ -34,7 +34,7 @@ from hetertrain._data.logs import cache_files
 from hetertrain_bench.cost import inference, recording, video
 from hetertrain_bench.cost.log_files import START, Table, write_frames, write_mcap, write_mdf
 from hetertrain_bench.harness import Bench, Results, Target, seconds_of
-from hetertrain_lab.demo.machine import memory_mib
+from hetertrain_bench.usage import memory_mib
 
 FIRST_RATIO_MAX, SECOND_RATIO_MAX = 1.3, 0.1
 TENFOLD_TIME_MAX, TENFOLD_MEMORY_MAX = 12.0, 1.5

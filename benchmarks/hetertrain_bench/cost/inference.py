@@ -22,8 +22,8 @@ from hetertrain._inference.graph.runtime import import_runtime
 from hetertrain._inference.released import CURRENT, FOLDER, MANIFEST
 from hetertrain_bench.cost.recording import JOB, NAMES, RATE, START_SECONDS_MAX, Sources
 from hetertrain_bench.harness import Bench, Results, running
+from hetertrain_bench.usage import cpu_seconds, memory_mib
 from hetertrain_core.protocol.signals.declaration import SignalInput, Target
-from hetertrain_lab.demo.machine import cpu_seconds, memory_mib
 from hetertrain_lab.demo.monitor import await_condition
 
 LIMITS = {"overhead_ms": 2.0, "cpu_percent": 5.0, "peak_mib": 120.0, "growth_mib": 0.5}

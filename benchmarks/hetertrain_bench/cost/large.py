@@ -17,11 +17,11 @@ import psutil
 
 import hetertrain
 from hetertrain_bench.harness import STOP_SECONDS, Bench, Results, running
+from hetertrain_bench.usage import memory_mib
 from hetertrain_core.base.errors import HetertrainError
 from hetertrain_core.learning.layout import Array
 from hetertrain_core.protocol import topics
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
-from hetertrain_lab.demo.machine import memory_mib
 from hetertrain_lab.demo.monitor import Monitor, await_condition
 
 JOB = "large"

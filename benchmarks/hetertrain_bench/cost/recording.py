@@ -17,12 +17,12 @@ import numpy as np
 import psutil
 
 from hetertrain_bench.harness import Bench, Results, running
+from hetertrain_bench.usage import cpu_seconds, memory_mib
 from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.messages import Assignment, WantedJob
 from hetertrain_core.protocol.rules.recording import RecordPlan, RecordPlans
 from hetertrain_core.storage.files import write_whole
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
-from hetertrain_lab.demo.machine import cpu_seconds, memory_mib
 from hetertrain_lab.demo.monitor import await_condition
 from hetertrain_vehicle.recording.orders import FILE
 from hetertrain_vehicle.recording.recorder import FLUSH_SECONDS

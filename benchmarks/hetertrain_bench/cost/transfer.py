@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from hetertrain_bench.harness import Bench, Results
+from hetertrain_bench.usage import memory_mib
 from hetertrain_core.base.errors import HetertrainError
 from hetertrain_core.learning.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig
 from hetertrain_core.learning.tiers import TIERS
@@ -25,7 +26,6 @@ from hetertrain_core.protocol.messages import NodeState
 from hetertrain_core.protocol.model import Checkpoint, Model
 from hetertrain_core.transport import mqtt
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
-from hetertrain_lab.demo.machine import memory_mib
 
 JOB = "transfer"
 TIER = TIERS["t4"]

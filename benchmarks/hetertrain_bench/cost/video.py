@@ -24,7 +24,7 @@ from hetertrain import read_frames, read_trips
 from hetertrain._data.logs import cache_files
 from hetertrain_bench.cost.log_files import START
 from hetertrain_bench.harness import Bench, Results, Target, seconds_of
-from hetertrain_lab.demo.machine import memory_mib
+from hetertrain_bench.usage import memory_mib
 
 RATE, BATCH_FRAMES = 30, 32
 TARGETS = {

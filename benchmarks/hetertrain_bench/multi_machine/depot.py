@@ -21,7 +21,7 @@ from hetertrain.site import ranks
 from hetertrain.site.profile import AGENT_COPIES
 from hetertrain_bench.multi_machine import JOB, LIMIT_MIB, models
 from hetertrain_bench.multi_machine.padding import Calibration, Padding
-from hetertrain_lab.demo.machine import memory_mib
+from hetertrain_bench.usage import memory_mib
 
 FACTORS = (1, 2, 4)
 MICRO_BATCHES = 3

@@ -13,13 +13,13 @@ from dataclasses import dataclass
 from itertools import count
 
 from hetertrain._task import Node
+from hetertrain_bench.baselines.server import Server, StepRule
 from hetertrain_bench.pretrained.workload import Point, Run, Workload, accuracy_of
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_core.protocol.topics import CLOUD_CELL
 from hetertrain_lab.baselines.choice import Chooser
 from hetertrain_lab.baselines.pooled import Training
-from hetertrain_lab.baselines.server import Server, StepRule
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
 from hetertrain_lab.sim.scenario import NodePlan, plan_vehicles
 

@@ -11,13 +11,13 @@ from typing import TypedDict
 import numpy as np
 
 from hetertrain._task import Node
+from hetertrain_bench.baselines.turns import trips_of
 from hetertrain_bench.fashion import NUM_LABELS, read_images
 from hetertrain_bench.pretrained.resnet import OWN_SHARE, FashionResNet
 from hetertrain_bench.pretrained.workload import VEHICLES, Workload
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, IgnitionSpan, UsageSchedule
 from hetertrain_core.learning.algorithm import long_turn_steps
 from hetertrain_core.learning.recipe import RECIPE
-from hetertrain_lab.baselines.turns import trips_of
 from hetertrain_lab.digits import Images
 from hetertrain_lab.driving import read_share
 from hetertrain_lab.sim.scenario import Scenario

@@ -28,13 +28,13 @@ from hetertrain_bench.pretrained import metered_task
 from hetertrain_bench.pretrained.metered_task import DATA_FILE, STEPS_FILE
 from hetertrain_bench.pretrained.resnet import NUM_VEHICLES, WIDTH, FashionResNet
 from hetertrain_bench.pretrained.workload import RESNET, Workload
+from hetertrain_bench.usage import cpu_seconds, memory_mib
 from hetertrain_cloud.operator.access.login import AUTHORITY_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE
 from hetertrain_cloud.operator.releases.publishing import Keys
 from hetertrain_core.base.errors import HetertrainError
 from hetertrain_core.base.url_paths import url_path
 from hetertrain_core.identity.control import ControlClient
 from hetertrain_core.link.uplink.received import OTHER, DownloadCause
-from hetertrain_lab.demo.machine import cpu_seconds, memory_mib
 from hetertrain_lab.demo.proxy import ShapingProxy
 
 JOB, CAR, PEER = "resnet", "car", "peer"

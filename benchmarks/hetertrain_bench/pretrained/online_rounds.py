@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 
+from hetertrain_bench.baselines.server import Server, StepRule
 from hetertrain_bench.pretrained.baselines import Rounds, turn
 from hetertrain_bench.pretrained.cars import EVALUATION_SECONDS, NUM_CARS, Mark, Race
 from hetertrain_bench.pretrained.workload import accuracy_of
@@ -19,7 +20,6 @@ from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, IgnitionSpan
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_core.protocol.topics import CLOUD_CELL
-from hetertrain_lab.baselines.server import Server, StepRule
 from hetertrain_lab.sim.network import Clock
 from hetertrain_lab.sim.scenario import plan_vehicles
 

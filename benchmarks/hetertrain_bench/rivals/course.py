@@ -9,11 +9,11 @@ from math import floor, inf
 
 import numpy as np
 
+from hetertrain_bench.baselines.server import Server
 from hetertrain_bench.fashion import DEBIAN_DIRECTORY, deal, read_images
 from hetertrain_bench.rivals.learner import Examples, Floats, Learner, initial_weights, is_right
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_core.protocol.model import Checkpoint
-from hetertrain_lab.baselines.server import Server
 
 SCORED_IMAGES = 500
 """The referee scores so many test images at a time."""

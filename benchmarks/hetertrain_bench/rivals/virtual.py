@@ -11,9 +11,9 @@ from math import sqrt
 
 import numpy as np
 
+from hetertrain_bench.baselines.server import StepRule
 from hetertrain_bench.rivals.course import Course, Finish, Referee, Setting, server_of
 from hetertrain_bench.rivals.learner import Floats
-from hetertrain_lab.baselines.server import StepRule
 
 
 def step_rule(setting: Setting, number: int) -> StepRule:

@@ -9,9 +9,9 @@ from math import ceil, log, log2, sqrt
 
 import numpy as np
 
+from hetertrain_bench.baselines.server import StepRule
 from hetertrain_bench.rivals.course import Course, Finish, Referee, Setting, server_of
 from hetertrain_bench.rivals.learner import Floats, tensors
-from hetertrain_lab.baselines.server import StepRule
 
 ENVELOPE_BYTES, ROUND_OVERHEAD_SECONDS = 10_000, 0.25
 """What real FLARE adds to each transfer of a model, and to each round. Without these costs, a

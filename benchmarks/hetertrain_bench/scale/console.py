@@ -21,8 +21,10 @@ from statistics import median
 import uvicorn
 from playwright.sync_api import Page
 
+from hetertrain_bench.browser import chromium
 from hetertrain_bench.harness import Bench, Results
 from hetertrain_bench.scale.plane import PASSWORD, REGIONS, USER, full_plane, heartbeat, node_name
+from hetertrain_bench.usage import cpu_seconds, memory_mib
 from hetertrain_cloud.console import mount_console
 from hetertrain_cloud.console.view import LIVE_SECONDS
 from hetertrain_cloud.control.api.app import build_app
@@ -35,9 +37,7 @@ from hetertrain_core.link.service import end_with_parent
 from hetertrain_core.protocol.exchanges.reports import AggregatorStatus
 from hetertrain_core.protocol.frames import pack, unpack
 from hetertrain_core.protocol.messages import NodeState
-from hetertrain_lab.demo.browser import chromium
 from hetertrain_lab.demo.console_demo import free_port, is_open
-from hetertrain_lab.demo.machine import cpu_seconds, memory_mib
 from hetertrain_lab.demo.monitor import await_condition
 
 NODES = 10_000

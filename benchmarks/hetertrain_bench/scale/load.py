@@ -23,6 +23,7 @@ import numpy as np
 import hetertrain
 from hetertrain_bench.harness import Bench, running
 from hetertrain_bench.sizes import BYTES_PER_KEPT, DENSITY, RESNET18_PARAMETERS
+from hetertrain_bench.usage import cpu_seconds, memory_mib
 from hetertrain_core import codec
 from hetertrain_core.base.errors import HetertrainError
 from hetertrain_core.base.logging import configure
@@ -39,7 +40,6 @@ from hetertrain_core.protocol.model import Model
 from hetertrain_core.protocol.transfer import Sender
 from hetertrain_core.transport import mqtt
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
-from hetertrain_lab.demo.machine import cpu_seconds, memory_mib
 from hetertrain_lab.demo.monitor import await_condition
 
 JOB = "load"

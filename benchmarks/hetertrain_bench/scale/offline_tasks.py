@@ -20,13 +20,13 @@ from pydantic import BaseModel
 from torch import Tensor, nn
 
 from hetertrain._task import Node
+from hetertrain_bench.baselines.pooled import train_pooled
+from hetertrain_bench.baselines.tuning import tune
 from hetertrain_bench.fashion import DEBIAN_DIRECTORY, NUM_LABELS
 from hetertrain_bench.learning.month.tasks import read_rows
 from hetertrain_bench.learning.race.task import rows_of, small_images
 from hetertrain_core.base.errors import TableError
 from hetertrain_core.evaluation.evaluation import Headline
-from hetertrain_lab.baselines.pooled import train_pooled
-from hetertrain_lab.baselines.tuning import tune
 from hetertrain_lab.built_in import BuiltInTask
 from hetertrain_lab.driving import Batch, shuffled_batches
 from hetertrain_lab.sim.learning.fleet_task import FleetTask

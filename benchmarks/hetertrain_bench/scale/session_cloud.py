@@ -23,10 +23,10 @@ import psutil
 import hetertrain
 from hetertrain_bench.launcher import START_SECONDS_MAX, cloud_settings, launch, url_of
 from hetertrain_bench.scale.session_fleet import ANSWER_SECONDS, NUM_PARAMETERS, FleetAccess
+from hetertrain_bench.usage import cpu_seconds, memory_mib
 from hetertrain_cloud.control.access.pki.authority import CERTIFICATE_FILE
 from hetertrain_core.base.url_paths import url_path
 from hetertrain_core.identity.control import ControlClient
-from hetertrain_lab.demo.machine import cpu_seconds, memory_mib
 from hetertrain_lab.demo.monitor import await_condition
 
 JOB = "fleet"

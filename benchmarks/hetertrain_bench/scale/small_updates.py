@@ -22,6 +22,7 @@ import numpy as np
 import hetertrain
 from hetertrain_bench.harness import STOP_SECONDS, Bench, Results
 from hetertrain_bench.scale.load import CUT_SECONDS, JOB, NUM_PROCESSES, Nodes, loading
+from hetertrain_bench.usage import memory_mib
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
 from hetertrain_cloud.control.access.pki.authority import CERTIFICATE_FILE, Authority
 from hetertrain_core.base.errors import HetertrainError
@@ -31,7 +32,6 @@ from hetertrain_core.identity.security import load_or_make_key, utc_now
 from hetertrain_core.identity.signing import CLOUD_SIGNER, Check, Sign
 from hetertrain_core.link.service import end_with_parent
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
-from hetertrain_lab.demo.machine import memory_mib
 from hetertrain_lab.demo.monitor import await_condition
 
 SMALL = Nodes(num_nodes=128, num_parameters=10_000, budget_bytes=FLOOR_BYTES, in_flight=32)

@@ -18,8 +18,8 @@ from pathlib import Path
 
 from hetertrain_bench.harness import seconds_of
 from hetertrain_bench.speed.case import Cost
+from hetertrain_bench.usage import memory_mib
 from hetertrain_core.base.errors import HetertrainError
-from hetertrain_lab.demo.machine import memory_mib
 
 HETERTRAIN = Path(sys.executable).with_name("hetertrain")
 COMMAND_SECONDS_MAX = 1800.0

@@ -5,89 +5,27 @@ allows. The average of its recent models takes the place of a decaying learning 
 """
 
 import random
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator
 from itertools import accumulate
 from math import ceil
 from typing import Any
 
 import torch
 
-from hetertrain._task import COMPILED, Batch, Node
-from hetertrain_core.base.errors import TrainError
-from hetertrain_core.evaluation.evaluation import summarise
+from hetertrain._task import COMPILED, Batch
 from hetertrain_core.learning.layout import matches
 from hetertrain_core.protocol.description import differing
 from hetertrain_core.protocol.model import Checkpoint
-from hetertrain_lab.baselines.choice import Chooser, Validate, ValidatedModel
-from hetertrain_lab.baselines.tuning import scaled_rate
+from hetertrain_lab.baselines.choice import Chooser
 from hetertrain_lab.sim.learning.fleet_task import FleetTask, copy_personal
 from hetertrain_lab.sim.learning.gpu_trainer import make_room
 from hetertrain_lab.sim.learning.pooling import PooledData, feed, pool_data
-from hetertrain_lab.sim.scenario import Learning
 from hetertrain_vehicle.trainer.trainer import Trainer
 
 AVERAGED_EVERY_STEPS = 5
 """Closer models are too alike to improve the average, and each costs a copy."""
-EVALUATIONS = 30
 VERSIONS = 100
 """A task's schedule may follow the fleet's version, so steps are divided into this many."""
-
-
-@dataclass(frozen=True, slots=True)
-class PooledRun:
-    """The models that validation data has chosen during one run."""
-
-    chosen: dict[int, ValidatedModel]
-    """For each number of steps that was asked for, the best candidate until then. The version of
-    its model is the step at which it was evaluated."""
-    last: ValidatedModel
-    """The newest candidate. It is the one to score if the validation data is the only data."""
-    stopped: str
-    """Why training ended early, or empty. The best candidate until then stands for later steps."""
-    obstacle: str
-    """Why each batch came from one vehicle, or empty if the batches were mixed."""
-
-
-def train_pooled(
-    fleet: FleetTask,
-    nodes: Sequence[Node],
-    steps: Collection[int],
-    *,
-    rate_factor: float = 1.0,
-    validate: Validate | None = None,
-    evaluations: int = EVALUATIONS,
-) -> PooledRun:
-    """Train one model on the data of all ``nodes``, in this process.
-
-    Args:
-        fleet: the task with its parameters. Its seed builds the model and mixes the batches.
-        nodes: the vehicles. One node that holds all data gives the cheapest steps.
-        steps: the numbers of steps after which the best model so far is wanted.
-        rate_factor: the factor on the task's learning rate, as ``tuning.tune`` passes it.
-        validate: evaluates a candidate. By default, the task does so on the cloud's data.
-        evaluations: the number of candidates besides those at ``steps``.
-
-    Raises:
-        TaskError: the task fails on a node, or the direction of its headline metric is unknown.
-    """
-    torch.set_num_threads(1)
-    total, rate = max(steps), scaled_rate(fleet, nodes[0], rate_factor)
-    vehicles = [fleet.trainer(node, rate) for node in nodes]
-    trainer, obstacle = pooled_trainer(fleet, vehicles, fleet.seed)
-    chooser, chosen, stopped = Chooser(fleet, validate), {}, ""
-    training = Training(fleet, trainer, chooser, total)
-    try:
-        for stop in sorted({*candidate_steps(total, evaluations), *steps}):
-            while training.done < stop:
-                training.step()
-            training.evaluate()
-            if stop in steps:
-                chosen[stop] = chooser.best
-    except TrainError as error:
-        stopped = str(error)
-    chosen = {stop: chosen.get(stop, chooser.best) for stop in steps}
-    return PooledRun(chosen, chooser.last, stopped, obstacle)
 
 
 def candidate_steps(steps: int, count: int) -> set[int]:
@@ -95,20 +33,6 @@ def candidate_steps(steps: int, count: int) -> set[int]:
     lie closer together at the start, because a small data set is overfitted early in a long run.
     """
     return {ceil(steps * (number / count) ** 2) for number in range(1, count + 1)}
-
-
-def final_pooled_metrics(
-    learning: Learning, num_vehicles: int, seed: int, steps: int
-) -> dict[str, float]:
-    """Return the metrics of the last pooled model on the cloud's data, or none if it diverges.
-
-    This is for a scenario without validation data. Its fleet, too, then counts with its last
-    averaged model at the task's own learning rate, so that the cloud's data chooses nothing.
-    """
-    assert learning.task is not None, "only a task has data to pool"
-    fleet = FleetTask(learning.task, learning.task_parameters, seed, {}, device=learning.device)
-    run = train_pooled(fleet, learning.nodes(num_vehicles, seed), (steps,), evaluations=0)
-    return {} if run.stopped else summarise(run.last.results).metrics
 
 
 def pooled_trainer(

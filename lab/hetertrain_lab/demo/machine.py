@@ -12,8 +12,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-import psutil
-
 WAITS_PER_RUN_MAX = 3.0
 """On an idle machine with two processors the demo's fleet waits one to two times as long as it
 runs. At four times it learns a little less in the same time, at ten times next to nothing.
@@ -90,16 +88,3 @@ def processor_seconds(pid: int) -> tuple[float, float]:
             counts = (thread / "schedstat").read_text(encoding="ascii").split()
             ran, waited = ran + int(counts[0]), waited + int(counts[1])
     return ran / 1e9, waited / 1e9
-
-
-def memory_mib(pid: int, kind: str = "VmRSS") -> float:
-    """Return how much memory a process holds, or ever held (``VmHWM``), which psutil omits."""
-    lines = Path(f"/proc/{pid}/status").read_text(encoding="ascii").splitlines()
-    (line,) = (line for line in lines if line.startswith(kind))
-    return int(line.split()[1]) / 1024
-
-
-def cpu_seconds(pid: int) -> float:
-    """Return the processor time that a process has had, in all of its threads."""
-    times = psutil.Process(pid).cpu_times()
-    return times.user + times.system

@@ -313,5 +313,3 @@ WEIGHT_PRESETS: dict[str, WeightPolicy] = {
     "ssp": WeightPolicy(lag_exponent=0.0, fleet_share=0.0),
 }
 """The weights that go with each scheme."""
-
-FACTOR_GRID = algorithm.FACTOR_GRID

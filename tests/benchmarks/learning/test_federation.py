@@ -12,6 +12,7 @@ from torch.nn import functional
 
 from hetertrain import _cli
 from hetertrain._task import Node, build_model, make_task
+from hetertrain_bench.baselines.turns import FEDADAM, FEDAVG, BaselineSettings
 from hetertrain_bench.harness import Bench
 from hetertrain_bench.learning import federation
 from hetertrain_bench.learning.federation import networks, sides, standings, tasks, tuning
@@ -20,7 +21,6 @@ from hetertrain_bench.learning.federation.records import Records, recipe_digest
 from hetertrain_bench.pretrained.resnet import ResNet18
 from hetertrain_core.base.errors import TaskError
 from hetertrain_core.learning.recipe import RECIPE
-from hetertrain_lab.baselines.turns import FEDADAM, FEDAVG, BaselineSettings
 
 CASE = Case("engines", 4, 150, 1, spacing=1.2)
 TUNED = tuning.Tuned(1, 1, 16, FEDAVG, BaselineSettings(1, 1, 1, 1))

@@ -11,6 +11,7 @@ from matplotlib.figure import Figure
 
 from hetertrain import _cli
 from hetertrain._task import Node, build_model, make_task
+from hetertrain_bench.baselines.turns import METHODS, BaselineSettings, trips_of
 from hetertrain_bench.harness import Bench
 from hetertrain_bench.learning.month import benchmark
 from hetertrain_bench.learning.race import runs, standings, tuning
@@ -18,7 +19,6 @@ from hetertrain_bench.learning.race.baselines import points
 from hetertrain_bench.learning.race.course import Course, Point
 from hetertrain_bench.learning.race.perceptron import Perceptron
 from hetertrain_bench.learning.race.task import RATES, ImagesTask, rows_of, small_images
-from hetertrain_lab.baselines.turns import METHODS, BaselineSettings, trips_of
 from hetertrain_lab.sim.simulator import SimulatedFleet
 from tests.support.tasks.stripes import write_stripes
 

@@ -2,9 +2,9 @@
 
 import pytest
 
+from hetertrain_bench.baselines.pooled import final_pooled_metrics
 from hetertrain_bench.learning.stability.fleets import Fleet
 from hetertrain_bench.learning.stability.run import run_one
-from hetertrain_lab.baselines.pooled import final_pooled_metrics
 
 pytestmark = pytest.mark.slow
 NOISE = 1.15

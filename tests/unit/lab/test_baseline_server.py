@@ -5,11 +5,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hetertrain_bench.scale.offline_tasks import OfflineTask
-from hetertrain_core.base.errors import SettingsError
-from hetertrain_core.protocol.model import Checkpoint
-from hetertrain_lab.baselines.server import Server, StepRule
-from hetertrain_lab.baselines.turns import (
+from hetertrain_bench.baselines.server import Server, StepRule
+from hetertrain_bench.baselines.turns import (
     FEDADAM,
     FEDAVG,
     FEDBUFF,
@@ -19,6 +16,9 @@ from hetertrain_lab.baselines.turns import (
     plan_turns,
     train_in_turns,
 )
+from hetertrain_bench.scale.offline_tasks import OfflineTask
+from hetertrain_core.base.errors import SettingsError
+from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
 from hetertrain_lab.sim.scenario import parse_scenario
 

@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 from hetertrain import Node, Task
+from hetertrain_bench.baselines.pooled import train_pooled
+from hetertrain_bench.baselines.tuning import scaled_rate, tune
 from hetertrain_core.evaluation.evaluation import Headline, Result
-from hetertrain_lab.baselines.pooled import train_pooled
-from hetertrain_lab.baselines.tuning import scaled_rate, tune
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
 
 NODES = tuple(Node(id=f"car-{i}", labels={"index": str(i)}, seed=i) for i in range(3))

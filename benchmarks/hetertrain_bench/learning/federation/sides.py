@@ -17,6 +17,9 @@ import torch
 
 from hetertrain._task import Node
 from hetertrain._task.device import find_device
+from hetertrain_bench.baselines.pooled import train_pooled
+from hetertrain_bench.baselines.tuning import scaled_rate
+from hetertrain_bench.baselines.turns import BaselineSettings, plan_turns, train_in_turns
 from hetertrain_bench.harness import Results
 from hetertrain_bench.learning.federation.cases import Case
 from hetertrain_bench.learning.federation.records import Curve, Records, data_digest, recipe_digest
@@ -26,9 +29,6 @@ from hetertrain_core.base.errors import TrainError
 from hetertrain_core.learning.recipe import RECIPE
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.baselines.choice import ValidatedModel
-from hetertrain_lab.baselines.pooled import train_pooled
-from hetertrain_lab.baselines.tuning import scaled_rate
-from hetertrain_lab.baselines.turns import BaselineSettings, plan_turns, train_in_turns
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory

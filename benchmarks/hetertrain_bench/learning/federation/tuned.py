@@ -2,8 +2,8 @@
 is missing here is tuned before it runs.
 """
 
+from hetertrain_bench.baselines.turns import FEDADAM, FEDAVG, BaselineSettings
 from hetertrain_bench.learning.federation.tuning import FIRST_FEDAVG, Tuned
-from hetertrain_lab.baselines.turns import FEDADAM, FEDAVG, BaselineSettings
 
 TUNED = {
     "images/30": Tuned(1, 3, 33, FEDADAM, BaselineSettings(0.01, 3, 1, 9, 0.004)),

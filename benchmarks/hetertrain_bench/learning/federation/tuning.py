@@ -6,14 +6,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from hetertrain_bench.baselines.tuning import tune
+from hetertrain_bench.baselines.turns import FEDADAM, FEDAVG, BaselineSettings
 from hetertrain_bench.harness import Results
 from hetertrain_bench.learning.federation.cases import Case
 from hetertrain_bench.learning.federation.records import Records
 from hetertrain_bench.learning.federation.sides import Sides, at_steps
 from hetertrain_core.evaluation.evaluation import Headline, Result
 from hetertrain_core.protocol.topics import CLOUD_CELL
-from hetertrain_lab.baselines.tuning import tune
-from hetertrain_lab.baselines.turns import FEDADAM, FEDAVG, BaselineSettings
 
 SEED = 900
 FIRST_FEDAVG = BaselineSettings(server_rate=1, local_rate=1, size=3, memory=3)

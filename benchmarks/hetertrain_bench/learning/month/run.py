@@ -9,11 +9,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from hetertrain_bench.baselines.pooled import final_pooled_metrics
 from hetertrain_bench.harness import Results, worst
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.protocol.model import Checkpoint
-from hetertrain_lab.baselines.pooled import final_pooled_metrics
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 

@@ -12,6 +12,8 @@ from pydantic import BaseModel, ConfigDict, Field, PositiveInt, model_validator
 from torch import nn
 
 from hetertrain._task import Node
+from hetertrain_bench.baselines.pooled import train_pooled
+from hetertrain_bench.baselines.tuning import tune
 from hetertrain_bench.learning.month.tasks import INPUTS, TARGET_SCALE
 from hetertrain_bench.learning.month.year_data import (
     YEAR_DAYS,
@@ -25,8 +27,6 @@ from hetertrain_cloud.forecast.schedule import DAYS_MAX, MONTH_DAYS
 from hetertrain_core.evaluation.evaluation import Headline, Result
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_lab.baselines.choice import ValidatedModel
-from hetertrain_lab.baselines.pooled import train_pooled
-from hetertrain_lab.baselines.tuning import tune
 from hetertrain_lab.built_in import BuiltInTask
 from hetertrain_lab.driving import Batch, shuffled_batches
 from hetertrain_lab.sim.learning.fleet_task import FleetTask

@@ -8,6 +8,9 @@ from collections.abc import Iterator
 import numpy as np
 
 from hetertrain._task import Node
+from hetertrain_bench.baselines.pooled import train_pooled
+from hetertrain_bench.baselines.server import Server
+from hetertrain_bench.baselines.turns import Baseline, BaselineSettings, OfferedTurn
 from hetertrain_bench.learning.race.course import EVALUATION_SECONDS, Course, Point
 from hetertrain_bench.learning.race.perceptron import Perceptron
 from hetertrain_bench.learning.race.task import rows_of
@@ -15,9 +18,6 @@ from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_core.learning.layout import Vector
 from hetertrain_core.protocol.model import Checkpoint
-from hetertrain_lab.baselines.pooled import train_pooled
-from hetertrain_lab.baselines.server import Server
-from hetertrain_lab.baselines.turns import Baseline, BaselineSettings, OfferedTurn
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
 
 POOLED_STEPS = 16_000

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hetertrain._task import Node
+from hetertrain_bench.baselines.turns import OfferedTurn, plan_turns
 from hetertrain_bench.fashion import DEBIAN_DIRECTORY
 from hetertrain_bench.learning.race.task import ImagesTask, rows_of
-from hetertrain_lab.baselines.turns import OfferedTurn, plan_turns
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
 
 EVALUATION_SECONDS = 900

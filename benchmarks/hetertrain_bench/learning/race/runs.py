@@ -8,6 +8,7 @@ from functools import lru_cache
 
 import torch
 
+from hetertrain_bench.baselines.turns import BaselineSettings
 from hetertrain_bench.fashion import DEBIAN_DIRECTORY
 from hetertrain_bench.harness import Bench, Results
 from hetertrain_bench.learning.race import tuning
@@ -17,7 +18,6 @@ from hetertrain_bench.learning.race.standings import OURS, figures
 from hetertrain_bench.learning.race.task import RATES, small_images
 from hetertrain_bench.learning.race.tuned import TUNED
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS
-from hetertrain_lab.baselines.turns import BaselineSettings
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 
 SEEDS = (71, 72, 73)

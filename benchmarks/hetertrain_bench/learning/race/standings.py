@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
+from hetertrain_bench.baselines.turns import METHODS
 from hetertrain_bench.harness import Results, Target, median, medians, missed
 from hetertrain_bench.learning.race.course import Point
-from hetertrain_lab.baselines.turns import METHODS
 from hetertrain_lab.page import BLUE, GREEN, GREY, ORANGE
 
 OURS, NEVER = "Heter-Train", "never"

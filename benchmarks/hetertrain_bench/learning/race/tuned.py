@@ -1,6 +1,6 @@
 """The baselines' winners in ``tuning``. ``bench month --race --tune`` searches for them again."""
 
-from hetertrain_lab.baselines.turns import FEDADAM, FEDAVG, FEDBUFF, BaselineSettings
+from hetertrain_bench.baselines.turns import FEDADAM, FEDAVG, FEDBUFF, BaselineSettings
 
 TUNED: dict[tuple[int, str], dict[str, BaselineSettings]] = {
     (30, "adam"): {

@@ -11,10 +11,10 @@ from collections.abc import Callable, Sequence
 from functools import cache, partial
 from itertools import product
 
+from hetertrain_bench.baselines.turns import FEDADAM, FEDAVG, FEDBUFF, BaselineSettings
 from hetertrain_bench.learning.race.baselines import points
 from hetertrain_bench.learning.race.course import Course
 from hetertrain_bench.learning.race.task import RATES
-from hetertrain_lab.baselines.turns import FEDADAM, FEDAVG, FEDBUFF, BaselineSettings
 
 SEED = 900
 DAYS = {30: 8.0, 300: 1.4, 3000: 0.345}

@@ -13,11 +13,11 @@ from math import inf, isfinite, nan
 from statistics import geometric_mean
 from typing import Any
 
+from hetertrain_bench.baselines.pooled import final_pooled_metrics
 from hetertrain_bench.harness import Bench, Results, Target, by_case, median, missed, worst
 from hetertrain_bench.learning.stability.fleets import FLEETS
 from hetertrain_bench.learning.stability.run import Outcome, run_one
 from hetertrain_core.learning.recipe import RECIPE
-from hetertrain_lab.baselines.pooled import final_pooled_metrics
 
 DEFAULT, BASELINE = "default", "baseline"
 SIDES: dict[str, dict[str, Any]] = {

@@ -21,13 +21,13 @@ from hetertrain_bench.launcher import cloud_settings, launch, url_of
 from hetertrain_bench.speed.case import Case, Cost
 from hetertrain_bench.speed.meter import HETERTRAIN, cost_of_command, in_new_process, least
 from hetertrain_bench.speed.perceptrons import Large, Medium, Tiny, write_initial
+from hetertrain_bench.usage import memory_mib
 from hetertrain_cloud.control.access.pki.authority import CERTIFICATE_FILE
 from hetertrain_cloud.operator.access.login import AUTHORITY_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.base.url_paths import url_path
 from hetertrain_core.protocol import topics
 from hetertrain_core.transport.brokers.broker import EmbeddedBroker
-from hetertrain_lab.demo.machine import memory_mib
 from hetertrain_lab.demo.monitor import Monitor, await_condition
 
 JOB, NODE = "fuel", "car"

@@ -28,8 +28,8 @@ from hetertrain._inference.shadow.shadow_process import open_session
 from hetertrain._inference.shadow.shadow_run import ANSWER_SECONDS, QUEUE_BYTES_MAX
 from hetertrain_bench.harness import Bench
 from hetertrain_bench.speed.case import Case, Cost
+from hetertrain_bench.usage import cpu_seconds
 from hetertrain_core.releases.release import SHADOW
-from hetertrain_lab.demo.machine import cpu_seconds
 
 JOB, CLASSES = "camera", 19
 ROUNDS, ROUNDS_QUICK = 4, 1

@@ -58,7 +58,7 @@ class Reconciler:
         signer: Signer,
         listener: Listener,
     ) -> None:
-        self._settings, self._plane, self._live = settings, plane, plane.live
+        self._plane, self._live = plane, plane.live
         self._listener = listener
         self._log = get_logger(part="control")
         self._stopping = plane.stopping

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hetertrain._task import Node
+from hetertrain_bench.baselines.server import Server, StepRule
 from hetertrain_cloud.forecast.schedule import IgnitionSpan, plan_trips
 from hetertrain_core.base.errors import SettingsError, TrainError
 from hetertrain_core.learning import algorithm
@@ -22,7 +23,6 @@ from hetertrain_core.learning.recipe import RECIPE
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_core.protocol.topics import CLOUD_CELL
 from hetertrain_lab.baselines.choice import Chooser, ValidatedModel
-from hetertrain_lab.baselines.server import Server, StepRule
 from hetertrain_lab.sim.learning.arrival import with_share
 from hetertrain_lab.sim.learning.fleet_task import FleetTask
 from hetertrain_lab.sim.learning.gpu_trainer import make_room
