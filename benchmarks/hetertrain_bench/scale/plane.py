@@ -12,7 +12,8 @@ from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import EnrolmentToken, Node
 from hetertrain_cloud.control.jobs import jobs
 from hetertrain_cloud.control.nodes.live import LiveFleet
-from hetertrain_cloud.control.plane import Advertised, ControlPlane
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.schemas.enrolment_tokens import BrokerShown
 from hetertrain_core.base.reasons import Code
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.messages import GATEWAY_ROLE, NodeState
@@ -36,7 +37,7 @@ def full_plane(directory: Path, num_nodes: int, url: str | None = None) -> Contr
         database=database,
         authority=Authority(directory / "authority", now),
         live=LiveFleet(),
-        advertised=Advertised(host="localhost", port=8883, is_tls=True, websocket_path=None),
+        advertised=BrokerShown(host="localhost", port=8883, is_tls=True, websocket_path=None),
         jobs_directory=directory / "jobs",
         files_directory=directory / "files",
         bootstrap_file=directory / "bootstrap-token",

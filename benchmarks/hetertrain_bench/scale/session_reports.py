@@ -26,10 +26,11 @@ from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import EnrolmentToken, Node, ReleaseVerdict
 from hetertrain_cloud.control.nodes.live import LiveFleet
-from hetertrain_cloud.control.plane import Advertised, ControlPlane
+from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.releases import releases
 from hetertrain_cloud.control.upkeep.rollouts import Rollouts
 from hetertrain_cloud.decisions.lifecycle import Phase
+from hetertrain_cloud.schemas.enrolment_tokens import BrokerShown
 from hetertrain_cloud.server.leader.listener import Listener
 from hetertrain_core.aggregation.pacing.turns import QUIET_SECONDS
 from hetertrain_core.identity.security import Signer, load_or_make_key
@@ -161,7 +162,7 @@ def _control_plane(directory: Path, clock: Callable[[], float]) -> ControlPlane:
         database=database,
         authority=Authority(directory / "authority", _START),
         live=LiveFleet(clock),
-        advertised=Advertised(host="localhost", port=8883, is_tls=True, websocket_path=None),
+        advertised=BrokerShown(host="localhost", port=8883, is_tls=True, websocket_path=None),
         jobs_directory=directory / "jobs",
         files_directory=directory / "files",
         bootstrap_file=directory / "token",

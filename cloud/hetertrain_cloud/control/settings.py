@@ -3,7 +3,6 @@
 import ipaddress
 import os
 import socket
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self
 
@@ -11,6 +10,7 @@ from pydantic import AfterValidator, Field, SecretStr, model_validator
 
 from hetertrain_cloud.control.sso_settings import SsoSettings
 from hetertrain_cloud.key_holder.key_holders import KeyHolders
+from hetertrain_cloud.schemas.system import SettingShown
 from hetertrain_cloud.store.bucket import StoreSettings
 from hetertrain_core.base.config import is_secret, variable_name, warn
 from hetertrain_core.base.errors import SettingsError
@@ -32,18 +32,6 @@ EMBEDDED_FOLDER, MANAGED_FOLDER = "broker", "managed-broker"
 """In the state directory."""
 _TLS_FILES = ("tls_ca_file", "tls_certificate_file", "tls_key_file")
 _LOOPBACKS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  # binds nothing
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ShownSetting:
-    """One setting as it is in force."""
-
-    name: str
-    description: str
-    value: str | None
-    is_given: bool
-    """By flag, variable or file; otherwise it is the default."""
-    variable: str
 
 
 def check_networks(text: str) -> str:
@@ -318,11 +306,11 @@ class CloudSettings(SsoSettings, StoreSettings, ConnectionSettings):
         is_alone = self.role == "all" and self.store_url is None
         return KeyHolders(self.key_holders_file, self.state_directory if is_alone else None)
 
-    def shown(self) -> tuple[ShownSetting, ...]:
+    def shown(self) -> tuple[SettingShown, ...]:
         """Describe the settings in force that are not secret."""
         fields = CloudSettings.model_fields
         return tuple(
-            ShownSetting(
+            SettingShown(
                 name=name,
                 description=info.description or "",
                 value=_as_text(getattr(self, name)),

@@ -32,7 +32,7 @@ from hetertrain_cloud.control.broker.dynamic_security import RESPONSE_TOPIC, Dyn
 from hetertrain_cloud.control.bucket.opening import open_objects
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.nodes.node_logs import NodeLogs
-from hetertrain_cloud.control.plane import Advertised, ControlPlane
+from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.replicas.shared_limits import SharedLimiter
 from hetertrain_cloud.control.settings import CloudSettings, split_hosts
 from hetertrain_cloud.control.upkeep.own_certificates import (
@@ -40,6 +40,7 @@ from hetertrain_cloud.control.upkeep.own_certificates import (
     certificate_files,
 )
 from hetertrain_cloud.http_server import BOUNDED
+from hetertrain_cloud.schemas.enrolment_tokens import BrokerShown
 from hetertrain_cloud.server import bootstrap
 from hetertrain_cloud.server.leader.asker import Asker
 from hetertrain_cloud.server.leader.election import Election
@@ -117,7 +118,7 @@ class ControlService:
             database=self._database,
             authority=self._authority,
             live=self._live,
-            advertised=Advertised(
+            advertised=BrokerShown(
                 host=settings.advertised_host or settings.broker_host,
                 port=settings.advertised_port or settings.broker_port,
                 is_tls=settings.broker != "embedded",

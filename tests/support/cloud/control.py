@@ -26,7 +26,8 @@ from hetertrain_cloud.control.db.readiness import DatabaseProbe
 from hetertrain_cloud.control.db.tables import LoginSession, User
 from hetertrain_cloud.control.limiter import Limiter
 from hetertrain_cloud.control.nodes.live import LiveFleet
-from hetertrain_cloud.control.plane import Advertised, ControlPlane
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.schemas.enrolment_tokens import BrokerShown
 from hetertrain_core.identity.security import load_or_make_key, make_request
 from tests.support.builders import make_state
 
@@ -161,7 +162,7 @@ def control_plane(directory: Path, url: str | None = None) -> Iterator[Bench]:
         database=database,
         authority=Authority(directory / "authority", clock.now()),
         live=live,
-        advertised=Advertised(host="broker", port=8883, is_tls=True, websocket_path=None),
+        advertised=BrokerShown(host="broker", port=8883, is_tls=True, websocket_path=None),
         jobs_directory=directory / "jobs",
         files_directory=directory / "files",
         bootstrap_file=directory / "bootstrap-token",

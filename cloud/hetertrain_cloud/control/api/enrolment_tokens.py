@@ -79,7 +79,7 @@ async def show_broker(plane: Plane) -> BrokerShown:
     """Return the broker's address, for a node that has lost it. The answer needs no database, and
     counts against no rate limit.
     """
-    return BrokerShown.of(plane.advertised)
+    return plane.advertised
 
 
 @router.serve(routes.list_enrolment_tokens, needs("claims:read"))

@@ -13,6 +13,7 @@ What lies behind a check that fails cannot be known, or does not matter yet.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 
 from hetertrain_cloud.control.db.problems import time_text
 from hetertrain_cloud.control.db.tables import Job, Node
@@ -26,7 +27,7 @@ from hetertrain_cloud.control.nodes.events import (
 from hetertrain_cloud.control.nodes.live import STATUS_SECONDS_MAX, LiveFleet
 from hetertrain_cloud.control.nodes.node_reasons import TRAIN_FAILED_PREFIX, reasons_of
 from hetertrain_cloud.schemas.depots import DepotShown
-from hetertrain_cloud.schemas.nodes import CheckState
+from hetertrain_cloud.schemas.nodes import Check, CheckState, Explanation
 from hetertrain_cloud.schemas.options.record_options import MEANINGS
 from hetertrain_cloud.text import depot_text
 from hetertrain_cloud.text.labels import label
@@ -135,49 +136,28 @@ class Fault:
     state: CheckState = "failing"
 
 
-@dataclass(frozen=True, slots=True)
-class TrainingCheck:
-    """One thing that must hold for a node to train."""
-
-    code: str
-    title: str
-    state: CheckState
-    detail: str = ""
-    advice: str = ""
-    link: str | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Diagnosis:
-    """Whether a node trains, and why not."""
-
-    is_training: bool
-    summary: str
-    checks: Sequence[TrainingCheck]
-
-
-def explain(case: NodeCase) -> Diagnosis:
+def explain(case: NodeCase) -> Explanation:
     """Say whether a node trains, and why not: the first check that does not hold is the reason."""
-    checks: list[TrainingCheck] = []
+    checks: list[Check] = []
     summary = ""
     for code, (title, look) in CHECKS.items():
         if code in ("eligible", "trainer") and not case.has_own_work:
             continue
         if code == "gateway" and not case.gateway:
             continue
+        check = partial(Check, code=code, title=title, advice="", link=None)
         if summary:
-            checks.append(TrainingCheck(code, title, "unknown", "not checked yet"))
-            continue
-        found = look(case)
-        if isinstance(found, str):
-            checks.append(TrainingCheck(code, title, "ok", found))
-            continue
-        found = _with_depot(case.depot, found) if code in NEED_DEPOT else found
-        summary = f"{found.detail.rstrip(' .:')}."  # What others say in it may end in any way.
-        checks.append(TrainingCheck(code, title, found.state, summary, found.advice, found.link))
+            checks.append(check(state="unknown", detail="not checked yet"))
+        elif isinstance(found := look(case), str):
+            checks.append(check(state="ok", detail=found))
+        else:
+            found = _with_depot(case.depot, found) if code in NEED_DEPOT else found
+            summary = f"{found.detail.rstrip(' .:')}."  # What others say in it may end in any way.
+            checks.append(Check.of(found, code=code, title=title, detail=summary))
     if summary and case.is_training and case.node.role != GATEWAY_ROLE:
         summary = f"The node still trains, but: {summary}"
-    return Diagnosis(case.is_training, summary or checks[-1].detail, checks)
+    summary = summary or checks[-1].detail
+    return Explanation(is_training=case.is_training, summary=summary, checks=checks)
 
 
 def _with_depot(depot: DepotShown | None, fault: Fault) -> Fault:

@@ -11,7 +11,7 @@ from hetertrain_cloud.control.jobs.jobs import jobs_of
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.nodes.events import Event
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.schemas.enrolment_tokens import BrokerShown, Enrolment
+from hetertrain_cloud.schemas.enrolment_tokens import Enrolment
 
 
 def enrol(
@@ -59,7 +59,7 @@ def _enrolment(plane: ControlPlane, node: Node) -> Enrolment:
         node,
         node=node.name,
         authority=plane.authority.pem,
-        broker=BrokerShown.of(plane.advertised),
+        broker=plane.advertised,
         jobs=jobs,
         publish=sorted(rights.publish),
         subscribe=sorted(rights.subscribe),
