@@ -28,7 +28,7 @@ RUN list() { python3 -c 'import sys, tomllib; \
 project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
 extras = [line for extra in sys.argv[1:] for line in project["optional-dependencies"][extra]]; \
 print(*(line for line in project["dependencies"] + extras if not line.startswith("hetertrain")), sep="\n")' "$@"; } \
- && list cloud edge vehicle lab logs can camera lightning s3 sso > hetertrain.txt \
+ && list cloud edge vehicle lab logs tables can camera lightning s3 sso > hetertrain.txt \
  && list key-holder > key-holder.txt \
  && grep '^torch==' constraints.txt > torch.txt
 

@@ -4,7 +4,6 @@
 import datetime
 import decimal
 import random
-import sys
 
 import numpy as np
 import pyarrow as pa
@@ -13,7 +12,7 @@ from pyarrow import parquet
 
 from hetertrain import read_columns, read_table
 from hetertrain._data import skipped
-from hetertrain._data.csv_file import CsvFile, regular
+from hetertrain._data.csv_file import body
 from hetertrain_core.base.errors import TableError
 
 STYLES = [
@@ -137,28 +136,27 @@ def options_for(r):
     }
 
 
-def check_csv(folder, seed):
-    r = random.Random(seed)
-    (path := folder / f"{seed}.csv").write_bytes(csv_text(r).encode())
-    assert_alike(path, options_for(r))
-    return path
+def cells_of(path, options):
+    reports = []
+    with skipped.listening(reports.append):
+        rows = outcome(read_table, path, **options)
+    return repr(rows), reports
 
 
 @pytest.mark.parametrize(
     "seeds", [range(60), pytest.param(range(60, 600), marks=pytest.mark.slow)], ids=["few", "many"]
 )
 def test_csv_columns_are_the_cells_of_the_rows(tmp_path, monkeypatch, seeds):
-    monkeypatch.setattr(regular, "_BLOCK_BYTES", 1500)
-    monkeypatch.setattr(regular, "_BLOCK_BYTES_PER_COLUMN", 1)
-    paths = [check_csv(tmp_path, seed) for seed in seeds]
-    fast = [outcome(lambda p: regular.read_regular(CsvFile(p), None), path) for path in paths]
-    assert sum(not isinstance(each, str | None) for each in fast) > len(paths) / 2
-
-
-def test_csv_columns_need_no_pyarrow(tmp_path, monkeypatch):
-    monkeypatch.setitem(sys.modules, regular.__name__, None)
-    for seed in range(20):
-        check_csv(tmp_path, seed)
+    monkeypatch.setattr(body, "_BLOCK_BYTES_PER_COLUMN", 1)
+    for seed in seeds:
+        r = random.Random(seed)
+        (path := tmp_path / f"{seed}.csv").write_bytes(csv_text(r).encode())
+        options = options_for(r)
+        whole = cells_of(path, options)
+        with monkeypatch.context() as patch:
+            patch.setattr(body, "_BLOCK_BYTES", 1500)
+            assert cells_of(path, options) == whole, "the size of a block changes no row"
+            assert_alike(path, options)
 
 
 def test_parquet_columns_are_the_cells_of_the_rows(tmp_path):

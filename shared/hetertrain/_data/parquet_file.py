@@ -1,7 +1,6 @@
 """A Parquet table for ``read_table`` and ``read_columns``. Its numbers never become text."""
 
-import math
-from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -11,11 +10,12 @@ from hetertrain._data.csv_file.body import check_width
 from hetertrain._data.csv_file.cells import Mark
 from hetertrain._data.csv_file.column import (
     CodedCells,
-    CodedColumn,
     CsvColumn,
     Floats,
     Positions,
     Rule,
+    arrow,
+    column_of,
 )
 from hetertrain._data.csv_file.survey import ColumnSurvey
 from hetertrain_core.base.errors import TableError
@@ -31,15 +31,14 @@ def read_parquet(path: Path) -> Any:
     """Return a file as a ``pyarrow.Table``.
 
     Raises:
-        TableError: it is unreadable, or pyarrow is missing.
+        TableError: it is unreadable.
     """
-    try:
-        from pyarrow import ArrowException, parquet
-    except ImportError as error:
-        raise TableError(f"reading {path} needs pyarrow: pip install pyarrow") from error
+    pa = arrow()
+    from pyarrow import parquet
+
     try:
         table = parquet.read_table(path)
-    except (OSError, ArrowException) as error:
+    except (OSError, pa.ArrowException) as error:
         raise TableError(f"cannot read the table {path}: {error!r}") from error
     check_width(path, 1, table.num_columns)
     return table
@@ -47,9 +46,10 @@ def read_parquet(path: Path) -> Any:
 
 def survey_parquet(table: Any, decimal: Mark | None) -> ColumnSurvey:
     """Survey a ``pyarrow.Table``."""
-    columns = list(map(_column, table.columns))
-    typed = {index for index, each in enumerate(columns) if isinstance(each, TypedColumn)}
-    return ColumnSurvey(columns, np.arange(1, len(table) + 1), decimal, typed=typed)
+    survey = ColumnSurvey(list(map(_column, table.columns)), range(1, len(table) + 1), decimal)
+    pairs = zip(survey.columns, survey.marks, strict=True)
+    survey.marks = ["." if isinstance(column, TypedColumn) else mark for column, mark in pairs]
+    return survey
 
 
 def python_values(path: Path, name: str, cells: Any) -> list[Any]:
@@ -68,22 +68,18 @@ def python_values(path: Path, name: str, cells: Any) -> list[Any]:
 
 
 def _conversion_errors() -> tuple[type[Exception], ...]:
-    from pyarrow import ArrowException
-
-    return ArrowException, ValueError, OverflowError, KeyError
+    return arrow().ArrowException, ValueError, OverflowError, KeyError
 
 
 def _column(cells: Any) -> CsvColumn:
-    from pyarrow import types
-
+    types = arrow().types
     kind = cells.type.value_type if types.is_dictionary(cells.type) else cells.type
     if types.is_integer(kind) or types.is_floating(kind):
         return StoredNumbers(cells.cast(kind))
     if "string" in str(kind) and not kind.num_fields:
-        try:
-            return CodedColumn(CodedCells.of_arrow(cells.cast("large_string")))
-        except _conversion_errors():
-            pass  # ``python_values`` names the cause to whoever uses the column.
+        with suppress(*_conversion_errors()):  # ``python_values`` names the cause to its user.
+            (texts := cells.cast("large_string")).validate(full=True)
+            return column_of(texts)
     return TypedColumn(cells)
 
 
@@ -98,13 +94,6 @@ def shortest_decimals(stored: Any) -> Floats:
 class TypedColumn(CsvColumn):
     """A column that is not text, such as one of dates. It has no labels and no decimal mark."""
 
-    def __init__(self, stored: Any) -> None:
-        self.stored = stored
-        """The ``pyarrow.ChunkedArray``."""
-
-    def __len__(self) -> int:
-        return len(self.stored)
-
     def cells(self, start: int = 0, stop: int | None = None) -> list[str]:
         """Return text for a survey, to which images, lists and the like are all the same word."""
         part = self.stored[start:stop]
@@ -115,9 +104,8 @@ class TypedColumn(CsvColumn):
         except _conversion_errors():
             return ["" if is_null else "?" for is_null in part.is_null().to_pylist()]
 
-    @property
-    def size_bytes(self) -> int:
-        return int(self.stored.nbytes)
+    def coded(self) -> CodedCells:
+        return CodedCells.of(self.cells())
 
     def others(self) -> tuple[Positions, CodedCells]:
         """Return the empty cells."""
@@ -127,13 +115,14 @@ class TypedColumn(CsvColumn):
     def words(self) -> str:
         return ""
 
+    evidence = words
+
 
 class StoredNumbers(TypedColumn):
     """A column of integers or floats."""
 
-    def sample(self, start: int, stop: int) -> Sequence[str | float]:
-        values = self.stored[start:stop].to_pylist()
-        return ["" if each is None or math.isnan(each) else float(each) for each in values]
+    def sample(self, start: int, stop: int, rule: Rule) -> Floats:
+        return StoredNumbers(self.stored[start:stop]).numbers(rule)
 
     def numbers(self, rule: Rule) -> Floats:
         """Return the numbers, with NaN for a null. No rule applies to them."""

@@ -7,31 +7,26 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from hetertrain._data.csv_file import CsvFile
 from hetertrain._data.csv_file.cells import Mark
-from hetertrain._data.csv_file.column import CodedCells, Floats, Positions, TextColumn
+from hetertrain._data.csv_file.column import CodedCells, CsvColumn, Floats, Positions
 from hetertrain._data.csv_file.survey import Choice, ColumnSurvey
 from hetertrain._data.logs.split import falls_in_share, standard_key
 from hetertrain._data.notations import is_frequent, notation_fault
 from hetertrain._data.parquet_file import (
     StoredNumbers,
     TypedColumn,
-    is_parquet,
     python_values,
-    read_parquet,
     shortest_decimals,
-    survey_parquet,
 )
 from hetertrain._data.recent_files import RecentFiles
 from hetertrain._data.skipped import Skipped, report
-from hetertrain._data.tables import Columns, Row, check_options
+from hetertrain._data.tables import Columns, Row, check_options, read_survey
 from hetertrain_core.base.errors import TableError
 
 KEPT_BYTES_MAX = 256 << 20
@@ -40,9 +35,6 @@ KEYS_MAX = 2_000_000
 """The most distinct keys in a column of ``is_held_out``, which hashes each of them."""
 _SPLITS_MAX = 8
 """A table keeps so many masks of ``is_held_out`` between calls."""
-_PARSED_CELLS_MAX = 12_000_000
-"""pyarrow parses every column. With more cells, ``iter_data_columns`` keeps the text instead, which
-takes less memory, and parses only the wanted ones."""
 _GROUPED = re.compile(r"\s*[1-9]\d{0,2}(?:[.,' \xa0\u202f]\d{3}){1,2}(?:[.,]0+)?\s*")
 """A key that may be a number with thousands, which only its column can tell."""
 
@@ -61,8 +53,7 @@ def read_columns(
     """Read a CSV or Parquet file, to take its columns as arrays.
 
     The rows, the numbers and the errors are those of ``read_table``. An unchanged file is parsed
-    once, because a process keeps up to 256 MiB of the tables that it has used last. pyarrow, if it
-    is installed, parses CSV many times as fast. Parquet needs it.
+    once, because a process keeps up to 256 MiB of the tables that it has used last.
 
     Args:
         path: the file. It is Parquet if its name ends in ``.parquet`` or ``.pq``, and else CSV.
@@ -76,6 +67,7 @@ def read_columns(
 
     Raises:
         TableError: the file is unreadable or ambiguous; the message names the line.
+        SettingsError: pyarrow, which the extra ``tables`` installs, is missing.
 
     Example::
 
@@ -301,23 +293,22 @@ class _Source:
         columns: Columns,
         survey: ColumnSurvey,
         summaries: Choice,
-        num_skipped: int,
         *,
         as_decimals: bool = False,
     ) -> None:
         self._as_decimals = as_decimals
-        self.columns, self.lines, self._cells = columns, survey.lines, list(survey.columns)
-        left_out = set() if summaries == "keep" else survey.summary_rows(columns.path, summaries)
+        self.columns, self.lines, self._cells = columns, survey.lines, survey.columns
+        left_out = survey.summary_rows(columns.path, summaries)
         self.rows = np.delete(np.arange(len(self.lines)), list(left_out)) if left_out else None
         """The positions of the data rows, or None for all."""
-        self.num_skipped = num_skipped + len(left_out)
+        self.num_skipped = survey.num_skipped + len(left_out)
         self._numbers: dict[int, Floats] = {}
         self._labels: dict[int, CodedCells] = {}
         self._splits: dict[tuple[int, float], NDArray[np.bool_]] = {}
 
     def drop(self, index: int) -> None:
         """Free a column's memory. Only a source that is not shared may do so."""
-        self._cells[index] = TextColumn("", 0)
+        self._cells[index] = CsvColumn(None)
         self._labels.pop(index, None)
         self._numbers.pop(index, None)
 
@@ -412,39 +403,8 @@ def _read(
     *,
     is_data_only: bool = False,
 ) -> _Source:
-    if is_parquet(path):
-        survey = survey_parquet(table := read_parquet(path), decimal)
-        columns = Columns(path, table.column_names, decimal, survey.marks)
-        return _Source(columns, survey, summaries, 0, as_decimals=is_data_only)
-    open_file = partial(
-        CsvFile,
-        path,
-        keeps_numbers=decimal is not None,
-        header_line=header_line,
-        trailing_separator=trailing_separator,
-    )
-    try:
-        survey = _survey(file := open_file(is_streamed=True), decimal, is_data_only)
-    except OSError:  # It was replaced meanwhile, which cannot happen to a copy in memory.
-        survey = _survey(file := open_file(), decimal, is_data_only)
-    columns = Columns(path, file.columns, decimal, survey.marks, survey.rewritten)
-    return _Source(columns, survey, summaries, file.rows_skipped)
-
-
-def _num_cells(file: CsvFile) -> float:
-    """Estimate a file's cells from its first rows. Each row takes the memory of four more."""
-    sizes = [len(cell) + 1 for _, cells in file.first_rows for cell in cells]
-    return len(file.content) * (len(sizes) + 4 * len(file.first_rows)) / max(1, sum(sizes))
-
-
-def _survey(file: CsvFile, decimal: Mark | None, is_data_only: bool) -> ColumnSurvey:
-    if is_data_only and (file.rows_of_units or _num_cells(file) > _PARSED_CELLS_MAX):
-        return file.survey(decimal, islice(file.rows(), len(file.rows_of_units), None))
-    try:
-        from hetertrain._data.csv_file.regular import read_regular
-    except ImportError:
-        return file.survey(decimal)
-    return read_regular(file, decimal) or file.survey(decimal)
+    table = read_survey(path, decimal, header_line, trailing_separator, is_data_only=is_data_only)
+    return _Source(*table, summaries, as_decimals=is_data_only)
 
 
 _recent = RecentFiles(KEPT_BYTES_MAX, _Source.size_bytes)

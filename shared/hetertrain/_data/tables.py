@@ -5,12 +5,12 @@ import warnings
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
-from itertools import islice
 from pathlib import Path
 from typing import Any, Literal
 
 from hetertrain._data.csv_file import CsvFile
 from hetertrain._data.csv_file.cells import MISSING, Mark
+from hetertrain._data.csv_file.content import read_content
 from hetertrain._data.csv_file.names import is_same_column
 from hetertrain._data.csv_file.numbers import AmbiguousNumberError, number_in_column, parse_number
 from hetertrain._data.csv_file.survey import Choice, ColumnSurvey, without
@@ -205,7 +205,7 @@ def read_table(
     For whole columns as arrays, ``read_columns`` is many times as fast.
 
     The encoding and the delimiter of a CSV file are detected. Rows that a logger did not finish are
-    skipped, as are totals and other summaries, and their count is reported. Parquet needs pyarrow.
+    skipped, as are totals and other summaries, and their count is reported.
 
     Args:
         path: the file. It is Parquet if its name ends in ``.parquet`` or ``.pq``, and else CSV.
@@ -223,6 +223,7 @@ def read_table(
 
     Raises:
         TableError: the file is unreadable or ambiguous; the message names the line.
+        SettingsError: pyarrow, which the extra ``tables`` installs, is missing.
 
     Example::
 
@@ -232,18 +233,8 @@ def read_table(
         litres = [row.number("litres") for row in rows if row["trip"] == "7"]
     """
     check_options(path := Path(path), decimal, header_line, trailing_separator, summaries)
-    if is_parquet(path):
-        return list(_parquet_rows(path, decimal, summaries, as_decimals=False))
-    file = CsvFile(
-        path,
-        keeps_numbers=decimal is not None,
-        header_line=header_line,
-        trailing_separator=trailing_separator,
-    )
-    rows = list(file.rows())
-    survey = file.survey(decimal, rows)
-    columns = Columns(path, file.columns, decimal, survey.marks, file.comma_columns)
-    return list(_data_rows(columns, rows, survey, summaries, file.rows_skipped))
+    survey = read_survey(path, decimal, header_line, trailing_separator)
+    return list(_data_rows(*survey, summaries))
 
 
 def check_options(
@@ -267,47 +258,65 @@ def check_dialect(decimal: object, header_line: object, trailing_separator: obje
         raise TableError(f"trailing_separator is True or False, not {trailing_separator!r}")
 
 
+def read_survey(
+    path: Path,
+    decimal: Mark | None = None,
+    header_line: int | None = None,
+    trailing_separator: bool = False,
+    *,
+    is_data_only: bool = False,
+) -> tuple[Columns, ColumnSurvey]:
+    """Parse a table with the arguments of ``read_table``. ``is_data_only`` omits rows of units."""
+
+    def survey_csv(*, is_streamed: bool) -> tuple[Sequence[str], ColumnSurvey]:
+        content = read_content(path, is_streamed=is_streamed)
+        file = CsvFile(content, header_line=header_line, trailing_separator=trailing_separator)
+        return file.columns, file.survey(decimal, len(file.rows_of_units) if is_data_only else 0)
+
+    if is_parquet(path):
+        table = read_parquet(path)
+        names, survey = table.column_names, survey_parquet(table, decimal)
+    else:
+        try:
+            names, survey = survey_csv(is_streamed=True)
+        except OSError:  # It was replaced meanwhile, which cannot happen to a copy in memory.
+            names, survey = survey_csv(is_streamed=False)
+    return Columns(path, names, decimal, survey.marks, survey.rewritten), survey
+
+
 def iter_data_rows(path: Path) -> Iterator[Row]:
-    """Yield a table's data row by row, without rows of units; its error may follow some of them.
+    """Yield a table's data row by row, without rows of units.
 
     Parquet's narrow floats become their shortest decimals, 3.3 for 3.29999995.
     """
-    if is_parquet(path):
-        return _parquet_rows(path, None, None, as_decimals=True)
-    file = CsvFile(path)
-    survey = file.survey(None, islice(file.rows(), start := len(file.rows_of_units), None))
-    columns = Columns(path, file.columns, None, survey.marks, file.comma_columns)
-    return _data_rows(columns, islice(file.rows(), start, None), survey, None, file.rows_skipped)
+    return _data_rows(*read_survey(path, is_data_only=True), None, as_decimals=True)
+
+
+def _data_rows(
+    columns: Columns, survey: ColumnSurvey, summaries: Choice, *, as_decimals: bool = False
+) -> Iterator[Row]:
+    left_out = survey.summary_rows(columns.path, summaries)
+    rows = (
+        _parquet_rows(columns, survey, as_decimals) if is_parquet(columns.path) else survey.rows()
+    )
+    yield from (Row(columns, line, cells) for line, cells in without(rows, left_out))
+    report(Skipped(str(columns.path), survey.num_skipped + len(left_out)))
 
 
 def _parquet_rows(
-    path: Path, decimal: Mark | None, summaries: Choice, *, as_decimals: bool
-) -> Iterator[Row]:
-    survey = survey_parquet(table := read_parquet(path), decimal)
-    columns = Columns(path, table.column_names, decimal, survey.marks)
+    columns: Columns, survey: ColumnSurvey, as_decimals: bool
+) -> Iterator[tuple[int, Sequence[Any]]]:
     cells = list[Iterable[Any]]()
-    for index, stored in enumerate(table.columns):
+    for index, stored in enumerate(each.stored for each in survey.columns):
         try:
-            values = python_values(path, columns.names[index], stored)
+            values = python_values(columns.path, columns.names[index], stored)
         except TableError as error:  # The other columns remain of use.
-            columns.unreadable[index], values = error, [None] * len(table)
+            columns.unreadable[index], values = error, [None] * len(stored)
         if as_decimals and str(stored.type) in ("float", "halffloat"):
             decimals = zip(values, shortest_decimals(stored).tolist(), strict=True)
             values = [None if value is None else short for value, short in decimals]
         cells.append(values)
-    return _data_rows(columns, enumerate(zip(*cells, strict=True), 1), survey, summaries, 0)
-
-
-def _data_rows(
-    columns: Columns,
-    rows: Iterable[tuple[int, Sequence[Any]]],
-    survey: ColumnSurvey,
-    summaries: Choice,
-    num_skipped: int,
-) -> Iterator[Row]:
-    left_out = set() if summaries == "keep" else survey.summary_rows(columns.path, summaries)
-    yield from (Row(columns, line, cells) for line, cells in without(rows, left_out))
-    report(Skipped(str(columns.path), num_skipped + len(left_out)))
+    return enumerate(zip(*cells, strict=True), 1)
 
 
 def _fold(name: str) -> str:

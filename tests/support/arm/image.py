@@ -150,8 +150,8 @@ def _install_libraries(work: Path) -> None:
     ]
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    assert installed.version in Requirement(*extras["vehicle"]).specifier
-    wanted += [*project["dependencies"], *extras["can"], *extras["predict"]]
+    assert installed.version in Requirement(extras["vehicle"][-1]).specifier
+    wanted += [*project["dependencies"], *extras["can"], *extras["predict"], *extras["tables"]]
     wanted += ["hypothesis", "pytest", "pytest-timeout", "pytest-xdist"]
     _pip(work / "site", "--constraint", ROOT / "constraints.txt", *wanted)
     shutil.copytree(work / "site", SITE, dirs_exist_ok=True)

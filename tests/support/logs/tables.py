@@ -1,7 +1,6 @@
-"""Writes one table in each of the ways in which tables are parsed."""
+"""Writes one table in CSV and in Parquet."""
 
 import io
-import sys
 
 import pandas as pd
 import pytest
@@ -12,7 +11,7 @@ from hetertrain_core.base.errors import LogError
 JUNE = 1_780_272_000
 """Midnight at the start of 1 June 2026."""
 ROWS = range(20)
-PARSERS = ("pyarrow", "python", "parquet")
+PARSERS = ("csv", "parquet")
 
 
 def write(path, header, rows):
@@ -28,7 +27,7 @@ def refusal(path, signals=None):
     return str(error.value)
 
 
-def writer(parser, folder, monkeypatch):
+def writer(parser, folder):
     def table(header, rows, **options):
         if parser != "parquet":
             return write(folder / "log.csv", header, rows)
@@ -37,6 +36,4 @@ def writer(parser, folder, monkeypatch):
         frame.to_parquet(folder / "log.parquet")
         return folder / "log.parquet"
 
-    if parser == "python":
-        monkeypatch.setitem(sys.modules, "pyarrow", None)
     return table

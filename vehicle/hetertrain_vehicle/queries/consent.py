@@ -18,7 +18,7 @@ def refusal(settings: VehicleSettings, file: str, columns: Sequence[str]) -> str
         if not settings.statistics_files:
             return "its owner lists no statistics_files"
         return reading.refusal(file, settings.statistics_files, settings.statistics_dbc)
-    if reason := why_unanswerable(file):
+    if reason := why_unanswerable(file) or reading.why_no_tables():
         return reason
     reasons = (why_withheld(settings, name) for name in columns)
     return next(filter(None, reasons), "")

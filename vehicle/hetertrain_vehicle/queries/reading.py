@@ -23,12 +23,13 @@ from typing import Any
 import numpy as np
 
 from hetertrain._data.csv_file.cells import split_quantity
+from hetertrain._data.csv_file.column import arrow
 from hetertrain._data.logs.files import read_log
 from hetertrain._data.notations import notation_fault
 from hetertrain._data.skipped import Skipped, listening
 from hetertrain._data.table_arrays import Table, iter_data_columns, numbers_and_failures
 from hetertrain._data.tables import Columns
-from hetertrain_core.base.errors import HetertrainError, SignalError, TableError
+from hetertrain_core.base.errors import HetertrainError, SettingsError, SignalError, TableError
 from hetertrain_core.base.log_formats import FORMATS, format_of
 from hetertrain_core.privacy.statistics import (
     Definition,
@@ -101,6 +102,9 @@ def refusal(name: str, patterns: Sequence[str], dbc: Sequence[Path] = ()) -> str
 
 def _why_unreadable(name: str, dbc: Sequence[Path]) -> str:
     key = format_of(name)
+    # A pattern without a suffix may still match text logs of CAN frames.
+    if key == "csv" or (key is None and find_spec("cantools") is None):
+        return why_unanswerable(name) or why_no_tables()
     if key is None or FORMATS[key].may_be_csv:
         return why_unanswerable(name)
     kind = FORMATS[key]
@@ -110,6 +114,13 @@ def _why_unreadable(name: str, dbc: Sequence[Path]) -> str:
     if kind.needs_dbc and not dbc:
         return "raw CAN frames need a DBC file, and its owner sets no statistics_dbc"
     return why_unanswerable(name)
+
+
+def why_no_tables() -> str:
+    """Return why this vehicle cannot read tables and recordings, or an empty string if it can."""
+    if find_spec("pyarrow"):
+        return ""
+    return "reading CSV needs pyarrow from the extra tables, which this vehicle lacks"
 
 
 def locate(directory: Path, name: str, patterns: Sequence[str], dbc: Sequence[Path] = ()) -> Path:
@@ -298,8 +309,10 @@ def main() -> None:
     with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")
     # A file with the format's suffix may be CSV, which needs none of its libraries.
-    with suppress(ImportError), redirect_stdout(sys.stderr):
+    with suppress(ImportError, SettingsError), redirect_stdout(sys.stderr):
         import_module(f"hetertrain._data.logs.formats.{sys.argv[1]}")
+        if FORMATS[sys.argv[1]].is_table:
+            arrow()
     sys.stdout.write("\n")
     sys.stdout.flush()
     asked = json.load(sys.stdin)

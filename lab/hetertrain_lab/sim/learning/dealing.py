@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,7 @@ from numpy.typing import NDArray
 
 from hetertrain._data.csv_file import COMPRESSIONS, CsvFile
 from hetertrain._data.csv_file.cells import POINT_NUMBER
+from hetertrain._data.csv_file.content import read_content
 from hetertrain._data.csv_file.survey import without
 from hetertrain._data.parquet_file import is_parquet, read_parquet, survey_parquet
 from hetertrain._data.tables import Columns
@@ -107,23 +107,22 @@ class _CsvRows:
     """Rows as lines of plain CSV; ``owners`` has each row's vehicle, or an empty name."""
 
     def __init__(self, table: Path, by: str | None) -> None:
-        file = CsvFile(table)
+        file = CsvFile(read_content(table))
         column = _vehicle_column(table, file.columns, by)
-        self.converted = file.features
         self.owners: list[str] = []
         # Without the units, a vehicle's miles would pass as kilometres.
         above, below = file.units_above_header(), [cells for _, cells in file.rows_of_units]
-        rows = list(islice(file.rows(), len(below), None))
-        survey = file.survey(None, rows)
+        survey = file.survey(None, len(below))
+        self.converted = file.features(survey)
         summaries = survey.summary_rows(table, None)
         # Between commas, a number that is ambiguous here would pass as a decimal.
         line = partial(_csv_line, separator=file.separator if None in survey.marks else ",")
         self._header = b"".join(map(line, filter(None, (above, file.columns, *below))))
         self._lines: list[bytes] = []
-        for _, cells in without(rows, summaries):
+        for _, cells in without(survey.rows(), summaries):
             self.owners.append(cells[column].strip())
             self._lines.append(line(cells))
-        self.rows_skipped = file.rows_skipped + len(summaries)
+        self.rows_skipped = survey.num_skipped + len(summaries)
 
     def write(self, path: Path, indices: list[int]) -> None:
         content = self._header + b"".join(self._lines[index] for index in indices)

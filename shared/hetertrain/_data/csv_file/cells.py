@@ -21,6 +21,15 @@ _TO_POINT = str.maketrans(",", ".", ". \xa0\u202f")
 _ASCII_BRACKETS = str.maketrans("（）［］【】", "()[][]")  # noqa: RUF001
 
 Mark = Literal[".", ","]
+Record = tuple[int, list[str]]
+"""A row's last line number, and its cells."""
+
+
+def width_of(cells: list[str]) -> int:
+    """Count a row's cells up to the last one with a value."""
+    if cells and cells[-1].strip():
+        return len(cells)
+    return next((end for end in range(len(cells), 0, -1) if cells[end - 1].strip()), 0)
 
 
 def is_blank(cell: str) -> bool:

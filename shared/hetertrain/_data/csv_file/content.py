@@ -3,7 +3,6 @@
 import bz2
 import codecs
 import errno
-import io
 import lzma
 import os
 import re
@@ -13,11 +12,11 @@ import zipfile
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
-from itertools import islice
+from dataclasses import dataclass, replace
+from itertools import chain, islice
 from pathlib import Path
 from statistics import mode
-from typing import Any, BinaryIO
+from typing import Any
 
 from zstandard import ZstdDecompressor, ZstdError
 
@@ -31,7 +30,7 @@ _LONG_LINE = (
     f"a line is longer than the limit of {LINE_BYTES_MAX >> 20} MiB: end each row with a line "
     "break, and keep larger values in files of their own"
 )
-_LINE_ENDS = b"\r\n\0"
+_LINE_END = re.compile(rb"[\r\n\0]")
 """A logger may pad its file with any number of NULs."""
 IN_MEMORY_BYTES_MAX = 1 << 20
 """Fresh memory for a larger file costs more than reading it twice."""
@@ -61,118 +60,87 @@ _UNDECODED_LINE = re.compile(r"(?<![^\r\n\0])[^\r\n\0\udc80-\udcff]*[\udc80-\udc
 
 @dataclass(frozen=True, slots=True)
 class FileText:
-    """A file's text."""
-
-    utf8: bytes
-    """Without a byte order mark."""
-    encoding: str
-    """Of the file."""
-    has_mark: bool
-    """Whether the file starts with UTF-8's byte order mark."""
-
-    def __len__(self) -> int:
-        return len(self.utf8)
-
-    def open(self, start: int = 0) -> BinaryIO:
-        """Return the UTF-8 from an offset on."""
-        stream = io.BytesIO(self.utf8)
-        stream.seek(start)
-        return stream
-
-    def has(self, byte: bytes, end: int | None = None) -> bool:
-        """Tell whether a byte occurs before an offset."""
-        return self.utf8.find(byte, 0, end) >= 0
-
-    def may_have(self, character: str) -> bool:
-        """Tell whether a character occurs."""
-        return character.encode() in self.utf8
-
-
-@dataclass(frozen=True, slots=True)
-class PlainFile:
-    """In place of ``FileText``: a file of UTF-8 without a NUL, up to the size at which it was
-    checked. It is read from the disk as needed.
-    """
+    """A file's text as UTF-8 without a byte order mark, in memory or on the disk."""
 
     path: Path
-    inode: int
-    start: int
-    """After the byte order mark."""
-    end: int
-    has_comma: bool
-    encoding = "utf-8"
+    read: Callable[[int, int], bytes]
+    """Returns the bytes between two offsets."""
+    size: int
+    encoding: str = "utf-8"
+    """The encoding of the file."""
+    has_mark: bool = False
+    """Whether the file starts with UTF-8's byte order mark."""
 
-    @property
-    def has_mark(self) -> bool:
-        """As in ``FileText``."""
-        return self.start > 0
+    @classmethod
+    def of(cls, path: Path, utf8: bytes) -> FileText:
+        """Wrap a text that is in memory."""
+        return cls(path, lambda start, stop: utf8[start:stop], len(utf8))
 
-    def __len__(self) -> int:
-        return self.end - self.start
+    def blocks(self, start: int = 0, size: int = _CHUNK_BYTES) -> Iterator[bytes]:
+        """Yield whole lines from an offset on, about ``size`` bytes at a time.
 
-    def open(self, start: int = 0) -> BinaryIO:
-        """As in ``FileText``; reading raises ``OSError`` as ``check`` does."""
-        return io.BufferedReader(_Range(self, self.start + start), _CHUNK_BYTES)
+        Raises:
+            TableError: a line is longer than ``LINE_BYTES_MAX``.
+        """
+        stop = start
+        while stop < self.size:
+            stop = min(self.size, stop + max(size, stop - start))
+            data = self.read(start, stop)
+            if len(data) > LINE_BYTES_MAX and not _LINE_END.search(data, 0, LINE_BYTES_MAX + 1):
+                raise TableError(f"cannot read the table {self.path}: {_LONG_LINE}")
+            if stop < self.size:  # A last CR may belong to the next LF.
+                data = data[: (data.rfind(b"\n") + 1) or (data.rfind(b"\r", 0, -1) + 1)]
+            if data:
+                start += len(data)
+                yield data
 
-    def has(self, byte: bytes, _end: int | None = None) -> bool:
-        """As in ``FileText``, but only for a comma or a NUL."""
-        return byte == b"," and self.has_comma
-
-    def may_have(self, _character: str) -> bool:
-        """As in ``FileText``; finding out would cost a pass over the file."""
-        return True
-
-    def check(self) -> None:
-        """Raise ``OSError`` if the file was replaced or truncated; it may have grown."""
-        if (found := self.path.stat()).st_ino != self.inode or found.st_size < self.end:
-            raise OSError(errno.ESTALE, "it was replaced while it was read")
-
-
-class _Range(io.RawIOBase):
-    """Holds no descriptor, since samples of rows are never read to their end."""
-
-    def __init__(self, file: PlainFile, start: int) -> None:
-        self._file, self._at = file, start
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        with self._file.path.open("rb", buffering=0) as file:
-            file.seek(self._at)
-            size = file.readinto(memoryview(buffer)[: self._file.end - self._at]) or 0
-        self._file.check()
-        self._at += size
-        return size
+    def lines(self, start: int = 0) -> Iterator[bytes]:
+        """Yield the lines from an offset on, with their ends."""
+        return chain.from_iterable(each.splitlines(keepends=True) for each in self.blocks(start))
 
 
-def plain_file(path: Path) -> PlainFile | None:
-    """Return a large file that needs no unpacking, decoding or repair; None for any other."""
+def _streamed(path: Path) -> FileText | None:
+    """Return a large file that needs no unpacking, decoding or repair, without loading it."""
     if {path.suffix.lower(), *path.suffixes[-2:]} & {".zip", ".tar", *_STREAMS}:
         return None
+
+    def read(start: int, stop: int) -> bytes:
+        with path.open("rb") as file:  # No descriptor is held, since a sample ends anywhere.
+            file.seek(first + start)
+            data, now = file.read(min(stop, size) - start), os.fstat(file.fileno())
+        if now.st_ino != found.st_ino or now.st_size < first + size:
+            raise OSError(errno.ESTALE, "it was replaced while it was read")
+        return data
+
     with suppress(OSError, UnicodeError), path.open("rb", buffering=0) as file:
         if (found := os.fstat(file.fileno())).st_size <= IN_MEMORY_BYTES_MAX:
             return None
-        start = len(codecs.BOM_UTF8) * (file.read(3) == codecs.BOM_UTF8)
-        decoder, end, has_comma = codecs.getincrementaldecoder("utf-8")(), file.seek(0), False
+        first = file.seek(len(codecs.BOM_UTF8) * (file.read(3) == codecs.BOM_UTF8))
+        decoder = codecs.getincrementaldecoder("utf-8")()
         while block := file.read(1 << 16):
             if b"\0" in block:
                 return None
             if not block.isascii() or decoder.getstate()[0]:
                 decoder.decode(block)
-            end, has_comma = end + len(block), has_comma or b"," in block
         decoder.decode(b"", final=True)
-        return PlainFile(path, found.st_ino, start, end, has_comma)
+        return FileText(path, read, size := file.tell() - first, has_mark=first > 0)
     return None
 
 
-def read_content(path: Path, bytes_max: int | None) -> FileText:
+def read_content(
+    path: Path, bytes_max: int | None = None, *, is_streamed: bool = False
+) -> FileText:
     """Read a file that may still be written, or was cut short by a power failure.
+
+    With ``is_streamed``, a large plain file is not held in memory. Reading the result then raises
+    ``OSError`` if the file was replaced meanwhile.
 
     Raises:
         TableError: it is unreadable, no text, or unpacks beyond ``bytes_max`` or ``EXPANSION_MAX``;
             with ``bytes_max`` None, neither limit holds.
     """
+    if is_streamed and (streamed := _streamed(path)):
+        return streamed
     try:
         data, is_cut = _read_bytes(path, bytes_max)
     except (*_STREAM_ERRORS, OverflowError, zipfile.BadZipFile, tarfile.TarError) as error:
@@ -186,19 +154,8 @@ def read_content(path: Path, bytes_max: int | None) -> FileText:
         if "\0" in text and _BINARY.search(text):
             raise not_text(path)
         utf8 = text.encode()
-    return FileText(utf8 + b"\0" * is_cut, encoding, data.startswith(codecs.BOM_UTF8))
-
-
-def check_lines(path: Path, content: FileText | PlainFile) -> None:
-    """Raise ``TableError`` if a line is too long. This reads little of a file with short ones."""
-    start = 0
-    while (stop := start + LINE_BYTES_MAX + 1) <= len(content):
-        for first in (stop - _CHUNK_BYTES, start):
-            if (end := max(map(content.open(first).read(stop - first).rfind, _LINE_ENDS))) >= 0:
-                break
-        else:
-            raise TableError(f"cannot read the table {path}: {_LONG_LINE}")
-        start = first + end + 1
+    content = FileText.of(path, utf8 + b"\0" * is_cut)
+    return replace(content, encoding=encoding, has_mark=data.startswith(codecs.BOM_UTF8))
 
 
 def not_text(path: Path) -> TableError:
@@ -306,8 +263,7 @@ class _Stream:
             chunks.append(unpacker.decompress(self._data[at:end], *limit))
             room -= len(chunks[-1])
             _check_size(self._bytes_max - room, self._bytes_max)
-            has_end = any(each in chunks[-1] for each in _LINE_ENDS)
-            unbroken = 0 if has_end else unbroken + len(chunks[-1])
+            unbroken = 0 if _LINE_END.search(chunks[-1]) else unbroken + len(chunks[-1])
             if unbroken > LINE_BYTES_MAX:
                 raise OverflowError(_LONG_LINE)
             if unpacker.eof:

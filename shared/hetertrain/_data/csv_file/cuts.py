@@ -11,6 +11,11 @@ the cell ends in a dangling sign or decimal mark.
 import math
 import re
 from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from hetertrain._data.csv_file.column import arrow
 
 EVIDENCE_ROWS = 100
 """Below fewer rows, a cell that is merely shorter than theirs is taken as whole."""
@@ -46,25 +51,43 @@ def could_start_row(above: Rows, cell: str) -> bool:
     return any(each.startswith(shape) or shape == "-" for each in others)
 
 
-def is_whole_after_nul(above: Rows, row: list[str], line: str) -> bool:
+def is_whole_after_nul(above: Rows, row: list[str], line: bytes) -> bool:
     """Tell a row that was appended after a restart from the end of one that lost its start."""
     longest = max((len(each[0]) for each in above), default=math.inf)
-    return bool(row[0]) and (line[0] == "\0" or len(row[0]) >= longest)
+    return bool(row[0]) and (line[0] == 0 or len(row[0]) >= longest)
 
 
-def looks_joined(above: Rows, row: list[str], below: list[str]) -> bool:
-    """Tell whether a row was appended to one that was cut within its first cell."""
-    cell = row[0]
-    if len(above) < PATTERN_ROWS or len(cell) <= len(above[-1][0]):
-        return False
-    before, after = above[-1][0], below[0] if below else ""
+def joined_rows(cells: Any) -> list[int]:
+    """Return the rows that were appended to one that was cut within its first cell.
+
+    ``cells`` is the first column, as a ``pyarrow.ChunkedArray``.
+    """
+    compute = arrow().compute
+    lengths = compute.utf8_length(cells).fill_null(0).to_numpy()
+    rows = np.flatnonzero(lengths[PATTERN_ROWS:] > lengths[PATTERN_ROWS - 1 : -1]) + PATTERN_ROWS
+    if not len(rows):
+        return []
+    # The cells above must have one length and count up, or else have one shape as fractions do.
+    cells = cells.fill_null("").combine_chunks()
+    own, before = cells.take(rows), range(2, PATTERN_ROWS + 1)
+    is_even = np.all([lengths[rows - back] == lengths[rows - 1] for back in before], axis=0)
+    is_number = np.array(compute.match_substring_regex(own, f"^{_NUMBER.pattern}$"))
+    rises = np.array(compute.less(cells.take(rows - 2), cells.take(rows - 1)))
+    is_fraction = np.array(compute.match_substring_regex(own, r"^[\s\d+-]+[.,]"))
+    return [
+        row
+        for row in rows[np.where(is_number, is_even & rises, is_even | is_fraction)].tolist()
+        if _looks_joined(*cells[row - PATTERN_ROWS : row + 2].to_pylist())
+    ]
+
+
+def _looks_joined(*cells: str) -> bool:
+    """Judge the cell that follows ``PATTERN_ROWS`` others, and may precede one more."""
+    column, (before, cell, after, *_) = list(cells[:PATTERN_ROWS]), (*cells[PATTERN_ROWS - 1 :], "")
     if _NUMBER.fullmatch(cell):
         # Only a column that counts up shows it: the cell's end fits between its neighbours.
-        if not len(before) == len(after) < len(cell) or not before <= cell[-len(after) :] <= after:
-            return False
-        column = [above[index][0] for index in range(-PATTERN_ROWS, 0)]
-        return column == sorted(set(column)) and all(len(each) == len(after) for each in column)
-    column = [above[index][0] for index in range(-PATTERN_ROWS, 0)]
+        fits = len(before) == len(after) and before <= cell[-len(after) :] <= after
+        return fits and column == sorted(set(column))
     shape, usual, *others = _shapes([cell, *column, after or before])
     if set(others) != {usual} or "0" not in usual or shape == usual:
         return False
@@ -74,9 +97,14 @@ def looks_joined(above: Rows, row: list[str], below: list[str]) -> bool:
     )
 
 
+def shape_of(cell: str) -> str:
+    """Write each digit of a cell as 0."""
+    return cell.strip().translate(_DIGITS)
+
+
 def _shapes(cells: list[str]) -> list[str]:
-    """Write each digit as 0. Among fractions, sign and size do not count: -12.50 becomes 0.00."""
-    shapes = [cell.strip().translate(_DIGITS) for cell in cells]
+    """Return cells' shapes. Among fractions, sign and size do not count: -12.50 is 0.00."""
+    shapes = list(map(shape_of, cells))
     if any(map(_FRACTION.fullmatch, shapes)):
         return [_WHOLE_PART.sub("0", shape) for shape in shapes]
     return shapes

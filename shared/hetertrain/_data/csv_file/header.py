@@ -10,8 +10,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 
-from hetertrain._data.csv_file.body import Record, width_of
-from hetertrain._data.csv_file.cells import MISSING, POINT_NUMBER, is_units_row, is_value, unit_in
+from hetertrain._data.csv_file.cells import (
+    MISSING,
+    POINT_NUMBER,
+    Record,
+    is_units_row,
+    is_value,
+    unit_in,
+    width_of,
+)
 from hetertrain_core.protocol.signals.units import is_unit
 
 _ROWS_BELOW_MAX, _TYPED_ROWS = 4, 9

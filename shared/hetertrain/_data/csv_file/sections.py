@@ -1,87 +1,74 @@
 """Joins the sections of a file whose logger restarted with other columns, as Torque does."""
 
 import csv
-import io
 from collections import Counter
 from collections.abc import Iterator
-from itertools import islice, pairwise
+from itertools import pairwise
 
 from hetertrain._data.csv_file import CsvFile
-from hetertrain._data.csv_file.body import width_of
-from hetertrain._data.csv_file.cells import is_units_row
+from hetertrain._data.csv_file.body import CsvBody
+from hetertrain._data.csv_file.cells import is_units_row, width_of
+from hetertrain._data.csv_file.column import arrow
 from hetertrain._data.csv_file.content import EXPANDED_BYTES_FREE, FileText
+from hetertrain._data.csv_file.header import HeaderRow
+from hetertrain._data.csv_file.shifts import Shifts
 from hetertrain_core.base.errors import LogError
 
 _GROWTH_MAX = 8
-Names = tuple[tuple[str, int], ...]
-"""A header's names, each with a number that tells equal ones apart."""
 
 
-def join_sections(file: CsvFile, lines_max: int | None = None) -> tuple[FileText, int] | None:
+def join_sections(file: CsvFile) -> tuple[FileText, int] | None:
     """Return one table with the columns of all sections, and the number of rows left out.
 
-    The result is None unless the header changes within ``lines_max`` lines.
+    The result is None unless the header changes.
 
     Raises:
         LogError: the sections have so little in common that the table would be too large.
     """
-    if len(set(_headers(file, lines_max).values())) < 2:
+    headers = list(_headers(file))
+    if len({tuple(each.cells) for each in headers}) < 2:
         return None
-    headers = _headers(file, None)
-    columns = list(dict.fromkeys(name for names in headers.values() for name in names))
-    text, num_skipped = io.StringIO(), 0
-    writer = csv.DictWriter(text, columns, delimiter=file.separator)
-    writer.writerow({each: each[0] for each in columns})
-    names: Names = ()
-    for number, line in enumerate(_lines(file)):
-        if number in headers:
-            names = headers[number]
-        elif names and line.strip():
-            cells = _cells(file, line)
-            if _fits(cells, len(names)) and line.endswith("\n") and "\0" not in line:
-                writer.writerow(dict(zip(names, cells, strict=False)))
-            else:
-                num_skipped += 1
-        if text.tell() > max(EXPANDED_BYTES_FREE, _GROWTH_MAX * len(file.content)):
-            raise LogError("its columns change too much: split it at its headers")
-    return FileText(text.getvalue().encode(), "utf-8-sig", False), num_skipped
+    pa, path, lines = arrow(), file.content.path, list(file.content.lines())
+    tables, num_skipped, names = [], 0, dict[str, str]()
+    for header, stop in zip(headers, [*(h.line - 1 for h in headers[1:]), None], strict=True):
+        section = FileText.of(path, b"".join(lines[header.line : stop]))
+        shifts = Shifts(header.cells, [], is_trailing=True)
+        rows = CsvBody(section, header, shifts, range(len(header.cells))).read(0)
+        counts = Counter[str]()  # A number tells equal names apart.
+        keys = [f"{counts.update([name]) or counts[name]} {name}" for name in header.cells]
+        names |= zip(keys, header.cells, strict=True)
+        tables.append(rows.table.rename_columns(keys))
+        num_skipped += rows.num_skipped
+    if len(lines) * len(names) > max(EXPANDED_BYTES_FREE, _GROWTH_MAX * file.content.size):
+        raise LogError("its columns change too much: split it at its headers")
+    table = pa.concat_tables(tables, promote_options="default").rename_columns([*names.values()])
+    pa.csv.write_csv(
+        table, text := pa.BufferOutputStream(), pa.csv.WriteOptions(delimiter=file.separator)
+    )
+    return FileText.of(path, bytes(text.getvalue())), num_skipped
 
 
-def _headers(file: CsvFile, lines_max: int | None) -> dict[int, Names]:
-    """Find the lines that begin like the header, have names, and fit the row below them.
-
-    The result may be empty if there is only one.
-    """
-    found, first = {}, file.columns[0]
-    if not first or not is_units_row([first]):
-        return {}
-    if isinstance(file.content, FileText) and file.content.utf8.count(first.encode()) < 2:
-        return {}
-    for number, (line, below) in enumerate(pairwise(islice(_lines(file), lines_max))):
-        if first in line and (cells := _cells(file, line))[0] == first:
+def _headers(file: CsvFile) -> Iterator[HeaderRow]:
+    """Yield the lines that begin like the header, have names, and fit the row below them."""
+    first = file.columns[0].encode()
+    if not first or not is_units_row([file.columns[0]]):
+        return
+    if sum(block.count(first) for block in file.content.blocks(0, 1 << 18)) < 2:
+        return
+    for number, (line, below) in enumerate(pairwise(file.content.lines()), 1):
+        if (
+            line.lstrip(b' "').startswith(first)
+            and (cells := _cells(file, line))[0] == file.columns[0]
+        ):
             names, row = cells[: width_of(cells)], _cells(file, below)
             is_similar = len(set(names) & set(file.columns)) > 1
-            is_new = number >= file.header_line and is_units_row(names)  # Titles lie above.
-            fits = all(names) and _fits(row, len(names)) and not is_units_row(row)
-            if tuple(names) == file.columns or (fits and (is_similar or is_new)):
-                found[number] = tuple(_numbered(names))
-    return found
+            is_new = number > file.header_line and is_units_row(names)  # Titles lie above.
+            fits = all(names) and len(row) >= len(names) > 1 and not any(row[len(names) :])
+            if tuple(names) == file.columns or (
+                fits and not is_units_row(row) and (is_similar or is_new)
+            ):
+                yield HeaderRow(file.separator, number, names)
 
 
-def _numbered(names: list[str]) -> Iterator[tuple[str, int]]:
-    counts = Counter[str]()
-    for name in names:
-        counts[name] += 1
-        yield name, counts[name]
-
-
-def _fits(cells: list[str], width: int) -> bool:
-    return len(cells) >= width > 1 and not any(cells[width:])
-
-
-def _lines(file: CsvFile) -> io.TextIOWrapper:
-    return io.TextIOWrapper(file.content.open(), "utf-8")
-
-
-def _cells(file: CsvFile, line: str) -> list[str]:
-    return [cell.strip() for cell in next(csv.reader([line], delimiter=file.separator))]
+def _cells(file: CsvFile, line: bytes) -> list[str]:
+    return [cell.strip() for cell in next(csv.reader([line.decode()], delimiter=file.separator))]

@@ -12,7 +12,7 @@ from collections import Counter
 from functools import cached_property
 from itertools import pairwise
 
-from hetertrain._data.csv_file.cells import is_units_row
+from hetertrain._data.csv_file.cells import is_units_row, width_of
 
 _HIGH, _LOW = (
     re.compile(r" ?[+-]?[1-9]\d{0,2}"),
@@ -30,27 +30,29 @@ _RARE_ROWS = 20
 
 
 class Shifts:
-    """The usual form of a table's rows, from its header's cells and a sample of the rows below."""
+    """The usual form of a table's rows, from its header's cells and a sample of the rows below.
 
-    def __init__(self, header: list[str], sample: list[list[str]]) -> None:
-        names = [each.strip() for each in header]
-        while not names[-1]:
-            names.pop()
-        self._names = names
+    With ``is_trailing``, an argument says that no empty cell beyond the header's is a shift.
+    """
+
+    def __init__(self, header: list[str], sample: list[list[str]], *, is_trailing: bool) -> None:
+        self._names = names = [each.strip() for each in header[: width_of(header)]]
         rows = [cells for cells in sample if not is_units_row(cells)]
         rows = rows[1:-1] if len(rows) > 3 else rows  # These may be units, and unfinished.
         counts = Counter(len(cells) for cells in rows if len(cells) >= len(names))
         usual = (length for length, count in counts.items() if count * _RARE_ROWS > len(rows))
-        self._length = min(usual, default=len(header))
-        self._rows = [cells for cells in rows if len(cells) == self._length]
+        self.length = min(usual, default=len(header))
+        """The number of cells in a usual row."""
+        self._rows = [cells for cells in rows if len(cells) == self.length]
         # Rows of numbered bytes end after as many as their frame has.
-        self._is_ragged = len(names) > 1 and len({re.sub(r"\d+$", "0", n) for n in names[-2:]}) == 1
-        self.has_surplus = self._length > len(header) and not self._is_ragged
+        is_ragged = len(names) > 1 and len({re.sub(r"\d+$", "0", n) for n in names[-2:]}) == 1
+        self._may_shift = not (is_ragged or is_trailing)
+        self.has_surplus = self.length > len(header) and self._may_shift
         """Whether the usual row has more cells than the header."""
 
     @cached_property
     def _filled(self) -> int:
-        return min(map(_filled, self._rows))
+        return min(map(width_of, self._rows))
 
     @cached_property
     def _splits(self) -> set[int]:
@@ -58,11 +60,10 @@ class Shifts:
 
     def is_shifted(self, cells: list[str]) -> bool:
         """Tell whether a row is longer than the usual one, and not just by a separator."""
-        if len(cells) <= self._length or not self._rows:
+        if len(cells) <= self.length or not self._rows or not self._may_shift:
             return False
-        if self._filled < min(len(self._names), _filled(cells)) and not self._is_ragged:
-            return True
-        return not self._is_ragged and not _splits(cells) <= self._splits
+        is_wider = self._filled < min(len(self._names), width_of(cells))
+        return is_wider or not _splits(cells) <= self._splits
 
     def split_column(self) -> str | None:
         """Return the name of a column that seems to take two cells in every row."""
@@ -73,10 +74,6 @@ class Shifts:
             if index < len(self._names) and _are_one(self._names[index], pairs):
                 return self._names[index]
         return None
-
-
-def _filled(cells: list[str]) -> int:
-    return max((end for end, cell in enumerate(cells, 1) if cell.strip()), default=0)
 
 
 def _splits(cells: list[str]) -> set[int]:

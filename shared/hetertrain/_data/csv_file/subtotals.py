@@ -10,7 +10,9 @@ _BLOCK_ROWS = 1 << 14
 
 def begins_with_sum(values: NDArray[np.float64]) -> bool:
     """Tell whether the first value is the sum of some that follow it."""
-    return bool(values[0] and np.isclose(np.nancumsum(values[1:]), values[0], _TOLERANCE).any())
+    return bool(
+        values[0] and (np.abs(np.nancumsum(values[1:]) / values[0] - 1) <= _TOLERANCE).any()
+    )
 
 
 def groups_of(column: NDArray[np.float64]) -> list[int]:

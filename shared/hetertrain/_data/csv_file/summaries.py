@@ -13,7 +13,6 @@ import re
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from functools import cached_property, partial
 from itertools import pairwise
 from statistics import median_low
@@ -47,8 +46,6 @@ _COLUMNS_MAX, _NEAR_ROWS, _TRIED_ROWS = 64, 20, 20
 _SIZE_MAX = 1e100
 """Squares and sums of larger numbers could overflow."""
 _DURATION = re.compile(r"(\d+):(\d\d)(?::(\d\d))?")
-_SIMPLE = re.compile(r"(?:[0-9.-]{1,30}(?:;|\Z))+")
-"""Cells that ``float`` either refuses or reads as the rules do."""
 _DIGITS = re.compile(r"\d+")
 
 
@@ -56,7 +53,7 @@ class Summaries:
     """The summary rows of a table that has at least one row."""
 
     def __init__(self, columns: Sequence[CsvColumn], marks: Sequence[Mark | None]) -> None:
-        self._columns, self._marks = columns, marks
+        self._columns, self._rules = columns, [partial(_number, mark=each) for each in marks]
         self._count = len(columns[0])
         self._split: dict[int, list[str]] = {}
         self._places: dict[int, dict[str, list[int]]] = {}
@@ -98,13 +95,16 @@ class Summaries:
 
     def prove_groups(self) -> None:
         """Add the rows that divide the whole table into groups and hold their sums."""
-        ends = (each for first, last in self._ends.values() for each in (first, last[::-1]))
-        if not (self.unusual_ends or any(map(begins_with_sum, ends))):  # This saves the parsing.
-            return
+        is_unusual = bool(self.unusual_ends)  # Ruling out columns by their ends saves passes.
+        columns = [
+            _in_range(self._columns[index].numbers(self._rules[index]))
+            for index, (first, last) in self._ends.items()
+            if is_unusual or begins_with_sum(first) or begins_with_sum(last[::-1])
+        ]
         totals = (row for row in self._candidates if self._named[row] and self._is_at_end(row))
         rows = np.flatnonzero(~self._mask(totals))
         for step in (1, -1):
-            for column in self._numbers:
+            for column in columns:
                 order, kept = rows[::step], column if len(rows) == len(column) else column[rows]
                 ends_of_groups = groups_of(kept[::step])
                 score = sum(
@@ -118,11 +118,11 @@ class Summaries:
 
     def _classify(self, index: int) -> None:
         size, column = _NEAR_ROWS + 3, self._columns[index]
-        ends = column.sample(0, size), column.sample(max(0, self._count - size), self._count)
-        first, last = (_sample_numbers(end, self._marks[index]) for end in ends)
+        ends = (0, size), (max(0, self._count - size), self._count)
+        first, last = (_in_range(column.sample(*end, self._rules[index])) for end in ends)
         filled = count = int(np.isfinite(first).sum() + np.isfinite(last).sum())
         if count < len(first) + len(last):
-            filled = sum(not (isinstance(c, str) and is_blank(c)) for end in ends for c in end)
+            filled = sum(not is_blank(cell) for end in ends for cell in column.cells(*end))
         if 2 * count >= filled > 0:
             self._ends[index] = first, last
         elif index and filled > len(first):
@@ -331,8 +331,7 @@ class Summaries:
     @cached_property
     def _numbers(self) -> list[Floats]:
         """The numeric columns."""
-        rules = {index: partial(_number, mark=self._marks[index]) for index in self._ends}
-        return [_in_range(self._columns[index].numbers(rule)) for index, rule in rules.items()]
+        return [_in_range(self._columns[n].numbers(self._rules[n])) for n in self._ends]
 
     def _values(self, rows: Any) -> Floats:
         """Return the numbers of one row or of several, with the columns as the last axis."""
@@ -394,35 +393,23 @@ def _at(values: Floats, back: int) -> tuple[float, Floats]:
 
 def _is_large(value: float, neighbours: Floats) -> bool:
     """Tell whether a value may be the sum of its neighbours, and of further rows."""
-    sizes = [abs(each) for each in neighbours.tolist() if abs(each) > 0]
-    is_beyond = len(sizes) > 2 and abs(value) > 2 * max(sizes)
+    sizes = np.abs(neighbours[np.abs(neighbours) > 0])
+    is_beyond = len(sizes) > 2 and abs(value) > 2 * sizes.max()
     return bool(is_beyond and abs(value) > 0.9 * abs(np.nansum(neighbours)))
 
 
-def _sample_numbers(cells: Sequence[str | float], mark: Mark | None) -> Floats:
-    """Return the ``_number`` of each cell."""
-    texts = [cell for cell in cells if isinstance(cell, str)]
-    if mark == "." and len(texts) == len(cells) and _SIMPLE.fullmatch(";".join(texts)):
-        with suppress(ValueError):
-            return np.array(list(map(float, cells)))
-    return np.array([_number(cell, mark) for cell in cells])
-
-
-def _number(cell: str | float, mark: Mark | None) -> float:
+def _number(cell: str, mark: Mark | None) -> float:
     """Return a cell's number, also of ``12 km`` and of ``1:30``, or else NaN."""
-    if isinstance(value := cell, str):
-        text = value
-        try:
-            value = number_in_column(split_quantity(text.strip(" $€£¥"))[0], mark)
-        except ValueError:
-            if not (parts := _DURATION.fullmatch(text.strip())):
-                return math.nan
-            return 3600 * float(parts[1]) + 60 * float(parts[2]) + float(parts[3] or 0)
-    return value if 1 / _SIZE_MAX < abs(value) < _SIZE_MAX or not value else math.nan
+    try:
+        return number_in_column(split_quantity(cell.strip(" $€£¥"))[0], mark)
+    except ValueError:
+        if not (parts := _DURATION.fullmatch(cell.strip())):
+            return math.nan
+        return 3600 * float(parts[1]) + 60 * float(parts[2]) + float(parts[3] or 0)
 
 
 def _in_range(values: Floats) -> Floats:
-    """Apply the limits of ``_number`` to a column."""
-    is_beyond = (values >= _SIZE_MAX) | (values <= -_SIZE_MAX)
-    is_beyond |= (values <= 1 / _SIZE_MAX) & (values >= -1 / _SIZE_MAX) & (values != 0)
+    """Return NaN for the numbers that are too large or too small to calculate with."""
+    sizes = np.abs(values)
+    is_beyond = (sizes >= _SIZE_MAX) | ((sizes <= 1 / _SIZE_MAX) & (sizes > 0))
     return np.where(is_beyond, np.nan, values) if is_beyond.any() else values

@@ -1,20 +1,24 @@
 """What only a whole table shows: each column's decimal mark, and the rows that summarise others."""
 
-from array import array
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import islice
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
-import numpy as np
-
-from hetertrain._data.csv_file.cells import Mark
-from hetertrain._data.csv_file.column import CsvColumn, Positions, TextColumn
+from hetertrain._data.csv_file.cells import Mark, Record, kind_of
+from hetertrain._data.csv_file.column import (
+    CsvColumn,
+    NumberColumn,
+    Positions,
+    arrow,
+    column_of,
+    with_bytes,
+)
 from hetertrain._data.csv_file.numbers import mark_of, marks_shown
 from hetertrain._data.csv_file.summaries import Summaries
 from hetertrain_core.base.errors import TableError
 
 _BATCH_ROWS = 4096
+_DIGITS = str.maketrans("23456789", "1" * 8)
 Choice = Literal["skip", "keep"] | None
 
 
@@ -26,50 +30,78 @@ class ColumnSurvey:
         lines: each row's line number.
         decimal: the decimal mark, if an argument gives it.
         separator: that of a CSV file.
-        rewritten: the columns whose decimal commas become points in a row's cells.
-        typed: the columns that were not text in the file, as in Parquet.
+        num_skipped: the number of damaged rows that the columns lack.
     """
 
     def __init__(
         self,
-        columns: Sequence[CsvColumn],
-        lines: Positions,
+        columns: list[CsvColumn],
+        lines: Positions | range,
         decimal: Mark | None,
         separator: str = ",",
-        *,
-        rewritten: Collection[int] = (),
-        typed: Collection[int] = (),
+        num_skipped: int = 0,
     ) -> None:
-        self.columns, self.lines, self.rewritten = columns, lines, rewritten
-        texts = ["" if decimal else each.evidence() for each in columns]
-        shown = marks_shown(texts)
-        self.marks: list[Mark | None] = [
-            "." if index in typed else decimal or mark_of(text, shown, separator)
-            for index, text in enumerate(texts)
-        ]
+        self.columns, self.lines, self.num_skipped = columns, lines, num_skipped
+        self.evidence = ["" if decimal else each.evidence() for each in columns]
+        shown = marks_shown(self.evidence)
+        self.marks = [decimal or mark_of(text, shown, separator) for text in self.evidence]
         """For each column, as ``number_in_column`` takes it."""
+        self.rewritten: list[int] = []
+        """The columns whose decimal commas become points in ``texts``."""
 
-    @classmethod
-    def of_rows(
-        cls,
-        rows: Iterable[tuple[int, Sequence[str]]],
-        width: int,
-        decimal: Mark | None,
-        separator: str,
-        rewritten: Collection[int] = (),
-    ) -> ColumnSurvey:
-        """Make one pass over rows, each with its line's number. It holds about the file's size."""
-        lines, parts, rows = array("q"), [list[str]() for _ in range(width)], iter(rows)
-        while batch := list(islice(rows, _BATCH_ROWS)):
-            lines.extend(line for line, _ in batch)
-            for part, cells in zip(
-                parts, zip(*(row for _, row in batch), strict=True), strict=True
+    def find_decimal_commas(self, path: Path, units: Sequence[list[str]]) -> None:
+        """Set ``rewritten`` to the numeric columns, if they show decimal commas and no points.
+
+        Args:
+            path: the file.
+            units: the rows below the header that hold no data.
+
+        Raises:
+            TableError: a point beside decimal commas may separate decimals or thousands.
+        """
+        kinds = {
+            index: _kinds(f"{self.evidence[index]}\n{each.words()}", [row[index] for row in units])
+            for index, each in enumerate(self.columns)
+            if isinstance(each, NumberColumn)
+        }
+        numeric = [index for index, seen in kinds.items() if "text" not in seen]
+        commas = [index for index in numeric if "comma" in kinds[index]]
+        has_commas = bool(commas) and not any("point" in kinds[index] for index in numeric)
+        for index, seen in kinds.items():
+            if seen & {"ambiguous point", "point"} == {"ambiguous point"} and (
+                has_commas or "comma" in seen
             ):
-                part.append(TextColumn.joined(cells))
-        columns = [TextColumn("\n".join(parts.pop()), len(lines)) for _ in range(width)][::-1]
-        for index in rewritten:
-            columns[index].text = columns[index].text.replace(".", ",")
-        return cls(columns, np.array(lines, np.intp), decimal, separator, rewritten=rewritten)
+                proof = self._line_of(index if "comma" in seen else commas[0], "comma")
+                raise TableError(
+                    f"{path}, line {self._line_of(index, 'ambiguous point')}: a point as in "
+                    f"1.234 may separate decimals or thousands, since line {proof} has a decimal "
+                    "comma: save the file with one decimal mark, or pass decimal=',' to take such "
+                    "points for thousands"
+                ).ambiguous()
+        self.rewritten = numeric if has_commas else []
+        for index in self.rewritten:
+            column = self.columns[index]
+            if column.has(" ") or not {*column.words()}.isdisjoint(".\xa0\u202f"):
+                self.columns[index] = column_of(_without_thousands(column.stored))
+
+    def _line_of(self, index: int, kind: str) -> int:
+        cells = enumerate(self.columns[index].cells())
+        return int(self.lines[next((row for row, cell in cells if _kind(cell) == kind), 0)])
+
+    def texts(self, index: int) -> Any:
+        """Return a CSV file's column as a ``pyarrow.ChunkedArray``, as a task is to see it."""
+        stored = self.columns[index].stored
+        if index in self.rewritten:
+            return with_bytes(stored, lambda text: text.replace(b",", b"."))
+        return stored
+
+    def rows(self) -> Iterator[Record]:
+        """Yield the ``texts`` row by row, with each row's line number."""
+        columns = list(map(self.texts, range(len(self.columns))))
+        for start in range(0, len(self.lines), _BATCH_ROWS):
+            cells = (CsvColumn(each).cells(start, start + _BATCH_ROWS) for each in columns)
+            lines = map(int, self.lines[start : start + _BATCH_ROWS])
+            yield from zip(lines, map(list, zip(*cells, strict=True)), strict=True)
 
     @property
     def has_unusual_end(self) -> bool:
@@ -81,6 +113,8 @@ class ColumnSurvey:
 
         Otherwise, rows that have a time are samples, even those of a signal named "total".
         """
+        if not self.has_unusual_end:
+            return set()
         found = Summaries(self.columns, self.marks)
         found.judge()
         return found.proven if found.proven & found.unusual_ends else set()
@@ -91,7 +125,7 @@ class ColumnSurvey:
         Raises:
             TableError: a row may be either, and ``in_doubt`` does not say what to do with it.
         """
-        if not len(self.lines):
+        if in_doubt == "keep" or not len(self.lines):
             return set()
         found = Summaries(self.columns, self.marks)
         found.prove_groups()
@@ -108,3 +142,20 @@ class ColumnSurvey:
 def without[T](rows: Iterable[T], positions: Collection[int]) -> Iterator[T]:
     """Yield the rows that are not at these positions."""
     return (row for position, row in enumerate(rows) if position not in positions)
+
+
+def _kind(cell: str) -> str:
+    return kind_of(cell.strip().removesuffix("-"))
+
+
+def _kinds(column: str, units: list[str]) -> set[str]:
+    """Return the kinds of cells in a column's lines. Cells that differ only in digits are alike."""
+    shapes = set(column.translate(_DIGITS).split("\n"))
+    return set(map(_kind, shapes - {cell.translate(_DIGITS) for cell in units}))
+
+
+def _without_thousands(cells: Any) -> Any:
+    """Remove the points and spaces from the numbers that have a decimal comma."""
+    compute = arrow().compute
+    plain = compute.replace_substring_regex(cells, "[. \xa0\u202f]", "")
+    return compute.if_else(compute.match_substring(cells, ","), plain, cells)

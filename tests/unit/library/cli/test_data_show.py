@@ -78,10 +78,10 @@ def test_a_clock_that_is_set_adds_no_time_and_a_thinned_outline_keeps_a_spike():
 
 
 @pytest.mark.slow
-def test_recordings_are_shown_without_the_libraries_of_the_extras(tmp_path):
+def test_recordings_are_shown_with_no_other_extra_than_tables(tmp_path):
     path = tmp_path / "00000001.csv.gz"
     path.write_bytes(gzip.compress(b"time,Speed [km/h]\n0,1\n0.5,3\n"))
-    absent = "asammdf can cantools matplotlib mcap pandas pyarrow torch fastapi"
+    absent = "asammdf can cantools matplotlib mcap pandas torch fastapi"
     code = (
         f"import sys; sys.modules.update(dict.fromkeys({absent.split()}))\n"
         "from hetertrain._cli import main\n"

@@ -1,7 +1,6 @@
-"""CSV and Parquet logs give the same signals in every form, with and without pyarrow."""
+"""CSV and Parquet logs give the same signals in every form."""
 
 import gzip
-import sys
 import tracemalloc
 
 import numpy as np
@@ -58,10 +57,8 @@ FORMS = {
 }
 
 
-@pytest.fixture(params=["with pyarrow", "without", "streamed with pyarrow", "streamed without"])
+@pytest.fixture(params=["in memory", "streamed"])
 def read(request, tmp_path, monkeypatch):
-    if request.param.endswith("without"):
-        monkeypatch.setitem(sys.modules, "pyarrow", None)
     if request.param.startswith("streamed"):
         monkeypatch.setattr("hetertrain._data.csv_file.content.IN_MEMORY_BYTES_MAX", 0)
 
@@ -86,13 +83,6 @@ def test_every_form_gives_the_same_signals(read, form):
     assert_is_the_drive(read(FORMS[form][0]), FORMS[form][1])
     listed = read(FORMS[form][0], signals=())
     assert {each.name: len(each.values) for each in listed.signals} == {"Speed": 0, "Brake": 0}
-
-
-@pytest.mark.parametrize("form", ["no final line end", "decimal commas", "ISO", "units row"])
-def test_a_regular_file_is_not_parsed_in_python(tmp_path, monkeypatch, form):
-    monkeypatch.delattr(csv._Table, "_parse_any")
-    (tmp_path / "log.csv").write_text(FORMS[form][0])
-    assert_is_the_drive(read_log(tmp_path / "log.csv"), FORMS[form][1])
 
 
 @pytest.mark.parametrize(
@@ -178,9 +168,7 @@ def test_a_large_log_is_not_held_in_memory_and_its_cut_row_is_skipped(tmp_path):
     assert peak < path.stat().st_size / 3
 
 
-@pytest.mark.parametrize(
-    ("owner", "step"), [(csv._Table, "_parse_regular"), (csv, "_arrow_stream")]
-)
+@pytest.mark.parametrize(("owner", "step"), [(csv, "join_sections"), (csv._Table, "read")])
 def test_a_log_may_grow_while_it_is_read_and_one_that_is_rotated_is_read_again_later(
     tmp_path, monkeypatch, owner, step
 ):

@@ -11,7 +11,7 @@ import pytest
 import zstandard
 
 from hetertrain import read_table
-from hetertrain._data.csv_file import CsvFile
+from hetertrain._data.csv_file.content import read_content
 from hetertrain._data.skipped import listening
 from hetertrain_core.base.errors import TableError
 from hetertrain_lab.trial.data import from_table
@@ -150,7 +150,7 @@ def test_a_table_that_expands_too_much_is_refused_as_a_log_only(tmp_path, monkey
     monkeypatch.setattr("hetertrain._data.csv_file.content.EXPANDED_BYTES_FREE", 1000)
     pd.DataFrame({"x": [1] * 100_000}).to_csv(tmp_path / name, index=False)
     with pytest.raises(TableError, match="unpacks to more than"):
-        CsvFile(tmp_path / name, 1 << 30)
+        read_content(tmp_path / name, 1 << 30)
     assert len(read_table(tmp_path / name)) == 100_000
 
 

@@ -258,8 +258,11 @@ def test_inspect_shows_a_pattern_as_it_is_answered_and_the_files_left_out(tmp_pa
     assert "unbalanced quotation marks" in rows["logs/*: without logs/3.csv"]
 
 
-@pytest.mark.parametrize(("listed", "file"), [("*", "*.parquet"), ("*.pq", "*"), ("*", "a.pq")])
-def test_without_pyarrow_parquet_is_refused_whether_or_not_there_is_a_file(
+@pytest.mark.parametrize(
+    ("listed", "file"),
+    [("*", "*.parquet"), ("*.pq", "*"), ("*", "a.pq"), ("*", "a.csv"), ("*.csv", "*")],
+)
+def test_without_pyarrow_a_table_is_refused_whether_or_not_there_is_a_file(
     tmp_path, monkeypatch, listed, file
 ):
     monkeypatch.setitem(sys.modules, "pyarrow", None)

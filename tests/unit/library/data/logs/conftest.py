@@ -14,6 +14,6 @@ def reports(tmp_path_factory, monkeypatch):
 
 
 @pytest.fixture(params=PARSERS)
-def table(request, tmp_path, monkeypatch):
-    """Return a function that writes a header and rows, as CSV for each parser and as Parquet."""
-    return writer(request.param, tmp_path, monkeypatch)
+def table(request, tmp_path):
+    """Return a function that writes a header and rows, as CSV and as Parquet."""
+    return writer(request.param, tmp_path)
