@@ -9,8 +9,6 @@ Each node records half of the inputs only, so none can learn the whole model fro
     python examples/numpy_loop.py --node car-1
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from contextlib import suppress

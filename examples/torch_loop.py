@@ -10,8 +10,6 @@ batches, so it has buffers beside its parameters::
     python examples/torch_loop.py --node car-1
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from contextlib import suppress

@@ -4,8 +4,6 @@ The weights are sliced, so a step really computes less; a mask would not. This f
 PyTorch, so that it can be copied beside a task.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

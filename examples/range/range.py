@@ -5,8 +5,6 @@ the temperature, the model estimates the energy. No vehicle has seen more than i
 own climate: only the fleet knows them all.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from pydantic import BaseModel, Field

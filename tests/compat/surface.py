@@ -70,7 +70,7 @@ def documented() -> Iterator[tuple[str, str, str]]:
             yield from ((name, each, text) for each in import_module(name).__all__)
         else:
             yield "hetertrain", name, text
-            if name == "Row":  # The examples of 0.9.0 import it from there.
+            if name == "Row":  # Stored packages import it from there.
                 yield "hetertrain.tables", name, text
     errors = (reference / "errors.md").read_text("utf-8")
     for name in sorted(set(re.findall(r"`([A-Z]\w+Error)`", errors))):

@@ -16,6 +16,7 @@ from hetertrain_core.protocol.frames import unpack
 from hetertrain_core.protocol.link_events import Outgoing
 from hetertrain_core.transport import mqtt
 from tests.support.compat.releases import Release, extract
+from tests.support.compat.stored import REFUSED
 from tests.support.processes.depot import DEPOT, WithDepot
 from tests.support.processes.over_the_air import create, fleet_of, write_data
 from tests.support.processes.production import STEPPED, Production, shipped_cell_mosquitto
@@ -207,10 +208,9 @@ def test_agents_of_both_versions_train_and_get_a_release_behind_an_old_depot(tmp
 
 
 @pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
-def test_a_depot_of_0_8_0_delivers_its_backlog_after_its_upgrade(tmp_path):
-    site = MixedDepot(
-        tmp_path, releases=dict.fromkeys(("cloud", DEPOT, "car"), extract("4e4f76e8"))
-    )
+@pytest.mark.parametrize("commit", [pytest.param("4e4f76e8", marks=pytest.mark.soak), REFUSED])
+def test_an_outdated_depot_delivers_its_backlog_after_its_upgrade(tmp_path, commit):
+    site = MixedDepot(tmp_path, releases=dict.fromkeys(("cloud", DEPOT, "car"), extract(commit)))
 
     def settled():
         return {("car", each["seq"]) for each in site.events("car", "update_settled")}
@@ -221,7 +221,7 @@ def test_a_depot_of_0_8_0_delivers_its_backlog_after_its_upgrade(tmp_path):
         ]
 
     try:
-        with mock.patch.dict(os.environ, extract("4e4f76e8").environment()):
+        with mock.patch.dict(os.environ, extract(commit).environment()):
             site.start()
         site.run("publisher", "create", "anna")
         site.enrol("car")

@@ -1,4 +1,4 @@
-"""Processes of the supported earlier releases, beside today's."""
+"""Processes of the last release, beside today's."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ from tests.support.compat.old_nodes import (
     processes,
     start_job,
 )
-from tests.support.compat.releases import Release, extract
-from tests.support.compat.stored import RELEASES
+from tests.support.compat.releases import Release
 from tests.support.processes.over_the_air import TASK, create, fleet_of, write_data
 from tests.support.processes.production import Production
 from tests.support.processes.terminal import ask_until
@@ -82,8 +81,7 @@ def test_old_nodes_train_and_take_releases_and_their_take_backs(
 
     old.forked("-m", "hetertrain", "release", "create", "slope", base=fleet.environment)
     ask_until(lambda: is_complete(1), "the end of the first rollout")
-    lacks_interface = "has no interface" in fleet.run("release", "show", "slope-1")
-    assert lacks_interface == (old.version == "0.9.0.dev0")
+    assert fleet.json("release", "show", "slope-1")["interface"]["classes"] == []
     fleet.run("release", "create", "slope", "--watch", "error <= 0.2 for 2s", "--reports", "2")
     ask_until(lambda: is_complete(2), "good verdicts on the second release")
     assert fleet.json("release", "show", "slope-2")["interface"]["classes"] == []
@@ -208,7 +206,7 @@ def test_a_vehicle_that_goes_back_to_the_release_before_trains_on_with_todays_st
         processes.started[name].wait(WAIT_SECONDS)
 
 
-def test_the_scenarios_of_every_release_load() -> None:
-    paths = [path for each in RELEASES for path in extract(each).tree.glob("scenarios/*.toml")]
+def test_the_scenarios_of_the_last_release_load(old: Release) -> None:
+    paths = old.tree.glob("scenarios/*.toml")
 
     assert {load_scenario(path).name for path in paths} >= {"digits", "tunnel"}

@@ -1,4 +1,4 @@
-"""Agents of 0.9.0 follow today's orders, and a rollout that an earlier release stored finishes."""
+"""The last release's agents follow today's orders, and a stored rollout finishes."""
 
 import pytest
 
@@ -21,8 +21,12 @@ OLD_FLEET = """
 import sys
 from pathlib import Path
 sys.path.insert(0, sys.argv[1])  # The helpers of that release's own tests.
-from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import NodeState
+try:
+    from hetertrain.core.frames import pack, unpack
+    from hetertrain.core.messages import NodeState
+except ImportError:
+    from hetertrain_core.protocol.frames import pack, unpack
+    from hetertrain_core.protocol.messages import NodeState
 from tests.support.cloud.control import control_plane
 from tests.support.cloud.rollouts import Cloud
 from tests.support.nodes.car import Car
@@ -73,8 +77,8 @@ OLD_AGENT = """
 import sys
 from pathlib import Path
 sys.path.insert(0, sys.argv[1])
-from hetertrain.core.frames import unpack
-from hetertrain.ota.released import find_release
+from hetertrain._inference.released import find_release
+from hetertrain_core.protocol.frames import unpack
 from tests.support.nodes.car import Car
 
 for order in sys.argv[4:]:
@@ -121,8 +125,7 @@ def unpaired(bench):
 
 
 @pytest.mark.slow
-def test_a_rollout_of_0_9_0_finishes_with_its_agents_and_upgraded_ones(tmp_path):
-    old = extract("d8b51e9a")
+def test_an_old_rollout_finishes_with_its_agents_and_upgraded_ones(tmp_path, old):
     old.python("-c", OLD_FLEET, old.tree, tmp_path, "2", "3")
     with control_plane(tmp_path) as bench:
         assert standing(bench) == ("rolling_out", 2, 0, 0)
@@ -159,7 +162,7 @@ def test_a_narrow_miss_of_0_6_0_that_0_9_0_stored_stays_excused(tmp_path):
 
 
 @pytest.mark.slow
-def test_an_agent_of_0_9_0_loses_a_model_only_by_a_take_back(tmp_path):
+def test_an_old_agent_loses_a_model_only_by_a_rollback(tmp_path, old):
     with control_plane(tmp_path) as bench:
         cloud = Cloud(bench, 1)
         restored, story = cloud.frames(), []
@@ -187,7 +190,6 @@ def test_an_agent_of_0_9_0_loses_a_model_only_by_a_take_back(tmp_path):
     story += [(with_publishers(frames, LIST), 4) for frames in (story[-1][0], restored)]
     story.append(((*story[-3][0], pack(Alternatives(earlier=story[0][0][:1]))), 4))
     orders = [pack(Assignment(node="car", number=1, releases=each)).hex() for each, _ in story]
-    old = extract("d8b51e9a")
     used = old.python("-c", OLD_AGENT, old.tree, tmp_path, FINGERPRINT, *orders)
     assert used.split() == [str(number) for _, number in story]
 

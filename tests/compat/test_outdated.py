@@ -1,4 +1,4 @@
-"""A node before 0.9.0 is refused and told so, its operator hears of it, and it loses nothing."""
+"""A node before 0.10.0 is refused and told so, its operator hears of it, and it loses nothing."""
 
 from __future__ import annotations
 
@@ -15,38 +15,31 @@ from hetertrain_core.protocol.frames import pack
 from hetertrain_core.protocol.messages import UpdateOutcome, Verdict
 from hetertrain_core.transport import mqtt
 from tests.support.builders import SilentLink
-from tests.support.compat.old_fleet import OldFleet, queued
-from tests.support.compat.old_nodes import fleet, processes
+from tests.support.compat.old_fleet import NODES, OldFleet, queued
 from tests.support.compat.releases import extract
-from tests.support.compat.stored import PEERS, RELEASES
+from tests.support.compat.stored import REFUSED
 from tests.support.nodes.conversation import STATE, Conversation, content_of
 from tests.support.processes.terminal import ask_until
 from tests.support.waiting import wait_until
 
-__all__ = ["fleet", "processes"]
-
-OLD = replace(STATE, agent="0.8.0.dev0")
-TOPIC, FIRST_TOPIC = topics.state("n0", "job", "cloud"), topics.first_state("n0")
+OLD = replace(STATE, agent="0.9.0.dev0")
+TOPIC = topics.state("n0", "job", "cloud")
 
 
-@pytest.mark.parametrize(
-    ("topic", "agent"), [(FIRST_TOPIC, "0.1.0"), (TOPIC, "0.1.0"), (TOPIC, "0.8.0.dev0")]
-)
-def test_an_outdated_node_is_told_now_and_then_and_never_waited_for(topic, agent):
+@pytest.mark.parametrize("agent", ["0.1.0", "0.8.0.dev0", "0.9.0.dev0"])
+def test_an_outdated_node_is_told_now_and_then_and_never_waited_for(agent):
     downlink, frame = Downlink("job", "cloud"), pack(replace(STATE, agent=agent))
 
     told = [pack(NOTICE)]
 
-    steps = [downlink.received(topic, frame, now) for now in (0, 2, REPEAT_SECONDS)]
+    steps = [downlink.received(TOPIC, frame, now) for now in (0, 2, REPEAT_SECONDS)]
 
     assert [[each.frame for each in step.send] for step in steps] == [told, [], told]
     assert [each.reason for each in steps[0].events] == ["frame_outdated"]
     assert not downlink.nodes
 
 
-@pytest.mark.parametrize(
-    "agent", ["0.9.0.dev0", "0.10.0.dev0", "0.11.0.dev0", "1.0", "", "0.4.2", "own/0.1.0"]
-)
+@pytest.mark.parametrize("agent", ["0.10.0.dev0", "0.11.0.dev0", "1.0", "", "0.4.2", "own/0.1.0"])
 def test_a_supported_release_and_an_agent_of_another_make_take_part(agent):
     downlink = Downlink("job", "cloud")
 
@@ -67,8 +60,7 @@ def test_a_node_that_is_downgraded_leaves_its_cell():
 @pytest.mark.parametrize(
     "event",
     [
-        mqtt.Received(FIRST_TOPIC, pack(OLD), is_retained=True),
-        mqtt.Received(FIRST_TOPIC, pack(replace(OLD, job="other"))),
+        mqtt.Received(TOPIC, pack(replace(OLD, job="other"))),
         mqtt.Received(TOPIC, pack(replace(OLD, is_online=False))),
         mqtt.Received(TOPIC, pack(replace(OLD, node="other"))),
     ],
@@ -89,7 +81,7 @@ def test_an_update_gets_no_verdict_until_its_node_is_upgraded():
     talk.run(100)
     assert not talk.of(Verdict)
 
-    talk.node.state = replace(talk.node.state, agent="0.9.0.dev0")
+    talk.node.state = replace(talk.node.state, agent="0.10.0.dev0")
     talk.run(400)
 
     assert [verdict.outcome for verdict in talk.of(Verdict)] == [UpdateOutcome.MERGED]
@@ -97,27 +89,7 @@ def test_an_update_gets_no_verdict_until_its_node_is_upgraded():
 
 @pytest.mark.slow
 @pytest.mark.broker
-@pytest.mark.parametrize(
-    "commit",
-    [
-        *RELEASES[:2],
-        *(pytest.param(each, marks=pytest.mark.soak) for each in RELEASES[2 : -len(PEERS)]),
-    ],
-)
-def test_each_earlier_agent_logs_why_it_is_refused_and_raises_the_alert(commit, fleet, processes):
-    fleet.create_job()
-    task = ("--task", "hetertrain_lab.driving:DrivingTask")
-
-    processes.enrolled(fleet, extract(commit), "vehicle", "old", *task)
-
-    wait_until(lambda: NOTICE.tier in processes.log("old"), "the node's log")
-    ask_until(lambda: "nodes_outdated" in fleet.run("alerts", "--json"), "the alert")
-    assert "needs upgrade" in fleet.run("node", "list")
-
-
-@pytest.mark.slow
-@pytest.mark.broker
-def test_nodes_of_0_8_are_refused_keep_their_models_and_deliver_after_their_upgrade(tmp_path):
+def test_outdated_nodes_are_refused_keep_their_models_and_deliver_after_their_upgrade(tmp_path):
     fleet = OldFleet(tmp_path)
 
     def merged():
@@ -127,7 +99,7 @@ def test_nodes_of_0_8_are_refused_keep_their_models_and_deliver_after_their_upgr
         return {each["code"]: each["text"] for each in fleet.json("alerts")["items"]}
 
     try:
-        fleet.set_up(extract("4e4f76e8"), pacing="fixed")
+        fleet.set_up(extract(REFUSED), pacing="fixed")
         fleet.train("exact")
         fleet.strand()
         installed, old_environment = fleet.installed(), dict(fleet.environment)
@@ -140,11 +112,12 @@ def test_nodes_of_0_8_are_refused_keep_their_models_and_deliver_after_their_upgr
             wait_until(lambda node=node: NOTICE.tier in fleet.logs(node), f"the log of {node}")
         ask_until(lambda: "car-1, car-2, edge-1" in alerts().get("nodes_outdated", ""), "the alert")
         assert "updates_refused" not in alerts()
-        assert fleet.run("node", "list").count("needs upgrade") == 3
-        assert "before 0.9.0 are refused: upgrade them" in fleet.run("node", "list")
+        shown = {each["name"]: each["doing"] for each in fleet.json("node", "list")}
+        assert [shown[node] for node in NODES] == ["needs_upgrade"] * 3
+        assert "before 0.10.0 are refused: upgrade them" in fleet.run("node", "list")
         assert keys.isdisjoint(merged())
 
-        for node in ("car-1", "car-2", "edge-1"):
+        for node in NODES:
             fleet.end(node)
         assert fleet.installed() == installed
         fleet.start_gateway("exact")

@@ -40,7 +40,16 @@ from hetertrain_vehicle.driver.saved_progress import SavedProgress
 from tests.support.builders import make_aggregator
 from tests.support.compat.old_fleet import NODES, OldFleet, query, queued
 from tests.support.compat.releases import extract
-from tests.support.compat.stored import OLDEST, RELEASES, dump, execute, files, is_killed, unpacked
+from tests.support.compat.stored import (
+    LAST,
+    OLDEST,
+    RELEASES,
+    dump,
+    execute,
+    files,
+    is_killed,
+    unpacked,
+)
 from tests.support.compat.stored_job import JOB, aggregator, layout, opened, replayed_to
 from tests.support.nodes.conversation import Conversation, content_of
 from tests.support.waiting import wait_until
@@ -133,8 +142,9 @@ def test_a_damaged_old_journal_begins_another_run(oldest, damage):
 
 def test_another_task_converts_nothing(oldest):
     before = files(oldest)
-    with pytest.raises(StoreError, match="belongs to this task"):
+    with pytest.raises(StoreError) as caught:
         prepare_job(oldest / JOB, layout_of_arrays({"w": np.ones(3)}))
+    assert caught.value.code == "store_failed"
     assert files(oldest) == before
 
 
@@ -341,8 +351,7 @@ def test_old_model_files_keep_their_meaning(oldest):
 @pytest.mark.slow
 @pytest.mark.broker
 @pytest.mark.parametrize(
-    "commit",
-    [RELEASES[0], *(pytest.param(c, marks=pytest.mark.soak) for c in RELEASES[1:-1]), RELEASES[-1]],
+    "commit", [*(pytest.param(each, marks=pytest.mark.soak) for each in RELEASES[:-1]), LAST]
 )
 def test_an_upgraded_fleet_delivers_what_was_queued_and_trains_on(commit, tmp_path):
     fleet = OldFleet(tmp_path)

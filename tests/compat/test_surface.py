@@ -7,11 +7,8 @@ import json
 from pathlib import Path
 
 import pytest
-from packaging.requirements import Requirement
 from pydantic import create_model
 
-import hetertrain
-from hetertrain_core.releases.packages.task_imports import needed_versions
 from tests.compat.surface import Tree, arguments, breaks, parameters, shape, surface
 
 SNAPSHOT = Path(__file__).with_name("surface.json")
@@ -30,18 +27,6 @@ def test_the_documented_surface_of_the_last_release_is_still_there() -> None:
     assert {"hetertrain.errors.TaskError", "hetertrain.metrics.auc"} <= snapshot.keys()
     assert ".number" in snapshot["hetertrain.tables.Row"]
     assert list(breaks(snapshot, surface())) == ACCEPTED
-
-
-@pytest.mark.slow
-def test_an_old_vehicle_declines_exactly_the_tasks_whose_import_it_lacks(old, tmp_path):
-    exported = old.python("-c", "import hetertrain; print(*hetertrain.__all__)").split()
-
-    def is_declined(name: str) -> bool:
-        (file := tmp_path / "task.py").write_text(f"from hetertrain import {name}\nclass Own: pass")
-        needed = map(Requirement, needed_versions({"task.py": file}, "task", "Own"))
-        return not all(each.specifier.contains(old.version, prereleases=True) for each in needed)
-
-    assert set(filter(is_declined, hetertrain.__all__)) == set(hetertrain.__all__) - set(exported)
 
 
 def flag(name: str = "--tier", **options: object) -> Tree:

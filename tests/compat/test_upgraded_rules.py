@@ -24,10 +24,11 @@ from hetertrain_core.protocol.messages import GATEWAY_ROLE, Invitation
 from hetertrain_core.storage.inbox import Inbox
 from tests.support.builders import SilentLink, make_state, make_update
 from tests.support.compat.old_fleet import TASK
-from tests.support.compat.stored import PEERS, RELEASES, unpacked
+from tests.support.compat.stored import RELEASES, unpacked
 from tests.support.compat.stored_job import JOB, layout, opened
 
 WATCHES_BATCH_NORM = RELEASES[RELEASES.index("4e4f76e8") :]
+SHARES_CLASSES = RELEASES[RELEASES.index("d8b51e9a") :]
 
 
 @contextmanager
@@ -76,7 +77,7 @@ def cut(driver):
 def test_a_job_takes_todays_rules_and_asks_for_nothing_new(commit, tmp_path):
     if commit != "new":
         unpacked(commit, tmp_path)
-    is_recent = commit in (*PEERS, "new")
+    is_recent = commit in (*SHARES_CLASSES, "new")
 
     for _restart in range(3):
         with running(tmp_path) as driver:

@@ -226,8 +226,7 @@ class AggregatorService:
             )
         else:  # The lease decides: an earlier holder must neither keep us out nor end our session.
             endpoint = self._settings.endpoint(f"{job}-aggregator-{self._fence.epoch}")
-        outdated = topics.first_state(topics.ANY)
-        subscriptions = (*Downlink(job, topics.CLOUD_CELL).subscriptions, outdated)
+        subscriptions = Downlink(job, topics.CLOUD_CELL).subscriptions
         return mqtt.Connection(endpoint, subscriptions, self._mailbox.put, claim=claim)
 
     def _build_driver(self, initial: Checkpoint) -> JobDriver | PrivateJobDriver:

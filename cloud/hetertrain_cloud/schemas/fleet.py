@@ -42,7 +42,7 @@ class Fleet(Body):
     by_software: dict[str, int] = Field(
         description="by the version that each last ran, of offline nodes too; `unknown`: it has "
         "never reported; `other`: its text is not a version number",
-        examples=[{"0.10.0": 110, "0.9.0": 14}],
+        examples=[{"0.11.0": 110, "0.10.0": 14}],
     )
     not_eligible_by_rule: dict[str, int] = Field(
         description="nodes that may not train now, by the rule that is not met; the first "

@@ -66,7 +66,7 @@ class LiveState(Body):
     )
     skipped_batches: int = Field(0, description="bad batches that it has skipped since its start")
     skip_cause: str = Field("", description="what was wrong with the latest of them")
-    agent: str = Field(description="version of its software", examples=["0.9.0.dev0"])
+    agent: str = Field(description="version of its software", examples=["0.11.0.dev0"])
     rss_mib: int | None = Field(description="memory without the trainer's; 0: not known")
     refused_jobs: dict[str, str] = Field(
         description="jobs that it is eligible for and declines, with the reasons",
@@ -108,7 +108,7 @@ class NodeShown(Body):
     seen_at: datetime | None
     software: str = Field(
         description="the version that it last ran, as the filter `software` finds it",
-        examples=["0.9.0.dev0"],
+        examples=["0.11.0.dev0"],
     )
     inventory: Machine | None = Field(
         None, description="as the vehicle last reported it; null: unknown, or not `GET /nodes/NAME`"

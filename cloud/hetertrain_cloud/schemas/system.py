@@ -117,7 +117,7 @@ class ReplicaShown(Body):
     """A running control plane."""
 
     name: str = Field(description="its host's name and a random suffix", examples=["cloud-3f09a1"])
-    version: str = Field(description="of the software", examples=["0.9.0.dev0"])
+    version: str = Field(description="of the software", examples=["0.11.0.dev0"])
     started_at: datetime
     is_leader: bool = Field(
         description="whether it sends assignments and does the other maintenance"
@@ -127,8 +127,8 @@ class ReplicaShown(Body):
 class SettingsShown(Body):
     """The control plane itself; nothing in it is secret."""
 
-    version: str = Field(description="of the software", examples=["0.9.0.dev0"])
-    python: str = Field(examples=["3.11.7"])
+    version: str = Field(description="of the software", examples=["0.11.0.dev0"])
+    python: str = Field(examples=["3.14.2"])
     machine: str = Field(examples=["Linux x86_64"])
     database: str = Field(description="sqlite or postgresql", examples=["postgresql"])
     disk_free_share: float | None = Field(

@@ -26,7 +26,7 @@ from hetertrain_cloud.control.access.pki.shared_authority import open_authority
 from hetertrain_cloud.control.access.sso import rechecks
 from hetertrain_cloud.control.access.sso.relying_party import RelyingParty
 from hetertrain_cloud.control.api.app import build_app
-from hetertrain_cloud.control.broker.access import CONTROL, WATCHED, WATCHED_EXTERNALLY
+from hetertrain_cloud.control.broker.access import CONTROL, WATCHED
 from hetertrain_cloud.control.broker.acl_access import AclAccess
 from hetertrain_cloud.control.broker.dynamic_security import RESPONSE_TOPIC, DynamicSecurity
 from hetertrain_cloud.control.bucket.opening import open_objects
@@ -110,8 +110,7 @@ class ControlService:
         credentials = settings.directory / "credentials"
         self._signer = Signer(credentials / f"{CONTROL}.key", credentials / f"{CONTROL}.crt")
         answers = (RESPONSE_TOPIC,) if is_mosquitto else ()
-        watched = WATCHED_EXTERNALLY if settings.broker == "external" else WATCHED
-        self._connection = mqtt.Connection(endpoint, (*watched, *answers), self._hear)
+        self._connection = mqtt.Connection(endpoint, (*WATCHED, *answers), self._hear)
         link = LeaderLink(self._connection, self._check_leading)
         self._logs = NodeLogs(self._ask_for_log)
         self.plane = ControlPlane(

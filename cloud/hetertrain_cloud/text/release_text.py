@@ -33,8 +33,8 @@ NO_PAIRS = (
     "an application that runs the shadow and reports the rule's metric, as hetertrain.runner does"
 )
 NO_DISAGREEMENTS = (
-    "no vehicle has measured its disagreement yet: each needs an active release, and an agent and "
-    "a hetertrain.runner of 0.9 or later"
+    "no vehicle has measured its disagreement yet: each needs an active release, and an "
+    "application that reports the disagreement, as hetertrain.runner does"
 )
 ONLY_A_CHANGE = "the disagreement shows how much the outputs change, not which model is better"
 EXAMPLE_RULE = "disagreement <= 0.1 for 10m"

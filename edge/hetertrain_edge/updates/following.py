@@ -113,8 +113,6 @@ class Following:
             return True
         if model is None or invitation is None or isinstance(uplink.state, PrivateState):
             return True
-        if not invitation.terms:  # Such a cloud tells only followers of parameters and evaluations.
-            return bool(downlink.nodes)
         return invitation.terms != model.config.terms_digest
 
     def _refreshes_at(self, now: float) -> float:

@@ -107,7 +107,7 @@ class SyncPolicy:
     def clock_bound(self) -> int | None:
         """How many updates a vehicle may be ahead of the slowest (``clocks``); None: any number.
 
-        It is no field, because nodes of 0.9.0 could not verify a signed model with one more.
+        It is no field, because earlier nodes could not verify a signed model with one more.
         """
         return SSP_CLOCK_BOUND if self.name == "ssp" else None
 

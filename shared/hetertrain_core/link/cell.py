@@ -14,7 +14,6 @@ from hetertrain_core.base.logging import Logger
 from hetertrain_core.evaluation.messages import EvaluationReport
 from hetertrain_core.link.downlink.downlink import Downlink, DownlinkEvent, DownlinkReady
 from hetertrain_core.link.upstream import Channel
-from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.events import NodeGone
 from hetertrain_core.protocol.exclusions import Exclusions
 from hetertrain_core.protocol.link_events import FrameRefused, TransferDeferred
@@ -68,8 +67,6 @@ class Cell:
             TransportError: the connection ended for good.
         """
         match event:
-            case mqtt.Received(topic, is_retained=True) if topics.is_first_state(topic):
-                pass  # The node may have been upgraded since; nothing replaces its old heartbeat.
             case mqtt.Received(topic, frame):
                 self._apply(self.downlink.received(topic, frame, now), now)
             case mqtt.Connected(packet_bytes_max):

@@ -264,8 +264,6 @@ class NodeState(Message):
     awaits: Annotated[int, Field(ge=NO_UPDATE, lt=1 << 62)] | None = None
     """The ``seq`` of its oldest acknowledged update without a ``Receipt``; -1: there is none; None:
     it wants no receipts."""
-    older: Count = 0
-    """Ignored. A gateway of 0.9.0 counts its nodes without receipts here."""
     recording: RecordingCodes | None = field(default=None, metadata=URGENT)
     """A ``RecordingStatus`` for each plain job; None: it cannot record, or works privately."""
     reasons: Reasons | None = None
@@ -397,7 +395,7 @@ class Invitation(Message):
     """Whether the cloud has found that the job has stopped improving."""
     terms: Digest = field(default="", metadata=SPARSE)
     """For gateways: a name for the job's run and parameters. A gateway that does not follow
-    versions learns from a change that it must. Empty: it must follow while it has vehicles."""
+    versions learns from a change that it must."""
     local: Count = field(default=0, metadata=SPARSE)
     """The local version on ``version`` that a node should reach too; see ``ModelContent``."""
     merges_chains: bool = field(default=False, metadata=SPARSE)
@@ -523,8 +521,6 @@ class Verdict(Message):
     measured: float | None = None
     """The value that exceeded ``limit``; None: nothing did."""
     limit: float | None = None
-    has_receipt: bool = False
-    """Always true. A node of 0.9.0 waits for a ``Receipt`` only if this is set."""
 
     @property
     def is_refusal(self) -> bool:

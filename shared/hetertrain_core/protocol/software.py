@@ -2,8 +2,8 @@
 
 import re
 
-OLDEST_SUPPORTED = "0.9.0"
-OUTDATED = frozenset(("0.1.0", "0.2.0", "0.3.0", *(f"0.{minor}.0.dev0" for minor in range(4, 9))))
+OLDEST_SUPPORTED = "0.10.0"
+OUTDATED = frozenset(("0.1.0", "0.2.0", "0.3.0", *(f"0.{minor}.0.dev0" for minor in range(4, 10))))
 """The versions under which the releases before ``OLDEST_SUPPORTED`` are known. They are listed and
 not compared, because an agent in another language reports a version of its own, or none."""
 UNKNOWN, OTHER = "unknown", "other"

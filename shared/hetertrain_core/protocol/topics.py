@@ -141,16 +141,6 @@ def state(node: str, job: str = ANY, cell: str = ANY) -> str:
     return f"{ROOT}/node/{node}/state/{job}/{cell}"
 
 
-def first_state(node: str) -> str:
-    """Where a node of release 9092b99 sends its heartbeat."""
-    return f"{ROOT}/node/{node}/state"
-
-
-def is_first_state(topic: str) -> bool:
-    """Tell whether a topic is some node's ``first_state``."""
-    return topic.startswith(f"{ROOT}/node/") and topic.split("/")[4:] == ["state"]
-
-
 def is_check(topic: str) -> bool:
     """Tell whether a topic is one of a check of the broker, whose messages are no frames."""
     return f"/{CHECK_PREFIX}" in topic

@@ -67,8 +67,8 @@ class Release(Message):
     """A ``Manifest``. Its SHA-256 names the release."""
     publisher: Name
     publishers: bytes
-    """The frame of the ``Publishers`` that has its key; empty: this is a placeholder from a cloud
-    of 0.9.0, and is skipped."""
+    """The frame of the ``Publishers`` that has its key; empty: this is a placeholder in a stored
+    assignment, and is skipped."""
     signature: Signature = b""
     """The publisher's signature, over ``hetertrain release``, a line feed, and the manifest."""
     packed: Annotated[

@@ -8,16 +8,14 @@ mean of the release before. ``error <= 0.2 for 1d`` compares with a number.
 
 import base64
 import json
-import re
 import zlib
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache, partial
+from functools import lru_cache
 from math import inf, sqrt
 from typing import Annotated, Any
 
-import numpy as np
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
 
 from hetertrain_core.protocol.messages import NAME_PATTERN, Metrics, Name, ShortText
@@ -48,12 +46,6 @@ SHADOW = "shadow"
 """The name of the link to the model that runs beside the active one."""
 DISAGREEMENT = "disagreement"
 """The distance between two models' outputs, unless an application has a metric of this name."""
-_OLDER_RULE = re.compile(
-    r"[A-Za-z]\w{0,63}\s*(<=|>=|<|>)\s*(\d+(\.\d+)?\s*\*\s*)?(current|-?\d+(\.\d+)?(e-?\d+)?)"
-    r"\s+for\s+\d+(\.\d+)?\s*[smhd]"
-)
-"""The usual form of a rule. Commands and clouds of 0.9.0 rewrite any other, and a command signs a
-manifest only if the cloud has written the rule as it would."""
 _ONNX_WEIGHTS = "model.safetensors"
 _INTERFACE = ',\n "interface": '
 """Begins a manifest's last field, which has one line although the others are indented."""
@@ -201,30 +193,13 @@ def _number(text: str) -> float:
     return float(text.strip())
 
 
-def is_portable_watch(text: str) -> bool:
-    """Tell whether a rule has the usual form, or there is none."""
-    return not text or _OLDER_RULE.fullmatch(text.strip()) is not None
-
-
-def portable_watch(text: str) -> str:
-    """Return a rule in the usual form, or as it is if that form cannot express it.
+def chosen_watch(text: str) -> str:
+    """Return a rule that a person has given, or an empty text for ``none``.
 
     Raises:
         ValueError: it is malformed.
     """
-    if is_portable_watch(check_watch(text)):
-        return text
-    rule, plain = WatchRule.parse(text), partial(np.format_float_positional, trim="-")
-    factor = "" if rule.factor == 1 else f"{plain(rule.factor)} * "
-    limit = "current" if rule.limit is None else repr(rule.limit).replace("e+", "e")
-    time = split_ending(text, "for")[1]
-    written = f"{rule.metric} {rule.sign} {factor}{limit} for {plain(_number(time[:-1]))}{time[-1]}"
-    return written if is_portable_watch(written) and len(written) <= WATCH_CHARACTERS_MAX else text
-
-
-def chosen_watch(text: str) -> str:
-    """Return ``portable_watch`` of a rule that a person has given, or nothing for ``none``."""
-    return "" if text.strip().lower() == NO_WATCH else portable_watch(text)
+    return "" if text.strip().lower() == NO_WATCH else check_watch(text)
 
 
 def check_watch(text: str) -> str:
@@ -263,12 +238,6 @@ def unpack_input(value: object) -> object:
     except zlib.error as error:
         raise ValueError(f"it cannot be decompressed: {error}") from error
     return SignalInput.model_validate_json(text)
-
-
-def without_interface(manifest: str) -> str:
-    """Return a ``Manifest.text`` as a command of 0.9.0 can sign it: that refuses unknown fields."""
-    rest, found, _ = manifest.rpartition(_INTERFACE)
-    return f"{rest}\n}}" if found else manifest
 
 
 class ReleaseFile(BaseModel):
@@ -348,7 +317,8 @@ class Manifest(BaseModel):
         None, description="the signals that the task declares"
     )
     interface: Annotated[dict[str, Any], AfterValidator(checked)] | None = Field(
-        None, description="what the model takes and returns; missing in a release of 0.9.0"
+        None,
+        description="what the model takes and returns; releases from before 0.10 lack it",
     )
     runtime: str = Field(
         "",

@@ -5,9 +5,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 KEEPALIVE_SECONDS = 29
-"""A managed broker of 0.9.0 takes this value for the mark of a client that leaves no session."""
 QUIET_KEEPALIVE_SECONDS = 121
-"""This value marks such a client too. A broker notices a dead link within about three minutes."""
+"""With this value, a broker notices a dead link within about three minutes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_core.aggregation.pacing.turns import QUIET_SECONDS, Turns
+from hetertrain_core.aggregation.pacing.turns import QUIET_SECONDS
 from hetertrain_core.learning.recipe import DAY, HOUR, RECIPE
 from hetertrain_core.protocol.exchanges.reports import AggregatorStatus
 from hetertrain_core.protocol.frames import unpack
@@ -147,15 +147,6 @@ def test_other_terms_reach_a_gateway_that_does_not_follow(make):
     fleet.cloud.act(lambda: cell.announce(replace(model, config=config), fleet.clock.now))
     run(fleet, 20)
     assert gateway.driver.uplink.model.config.run_id == config.run_id
-
-
-def test_under_an_older_cloud_a_gateway_follows_while_it_has_vehicles(make, monkeypatch):
-    invite = Turns._invitation
-    monkeypatch.setattr(Turns, "_invitation", lambda *given: replace(invite(*given), terms=""))
-    fleet = make()
-    fleet.vehicles[0].start()
-    run(fleet, 200)
-    assert [each.driver.uplink.state.follows for each in fleet.gateways[:2]] == [True, False]
 
 
 @pytest.mark.slow

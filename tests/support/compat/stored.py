@@ -25,9 +25,8 @@ RELEASES = (
     "71d8118a",
 )
 OLDEST, LAST = RELEASES[0], RELEASES[-1]
-OLDEST_PEER = "d8b51e9a"
-"""The oldest release whose nodes take part."""
-PEERS = RELEASES[RELEASES.index(OLDEST_PEER) :]
+REFUSED = RELEASES[-2]
+"""The newest release whose nodes are refused."""
 
 
 def unpacked(commit: str, directory: Path) -> Path:

@@ -12,7 +12,6 @@ from math import inf
 
 from hetertrain_core.learning.policy import VALUE_LIMIT_MIN, Statistics
 from hetertrain_core.learning.recipe import RECIPE, Sending
-from hetertrain_core.protocol.messages import Reason, Verdict
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,10 +30,6 @@ class LargeValues:
     _first_loss: float | None = None
     _is_sound: bool = False
     _usual: Statistics = field(default_factory=Statistics)
-    _expected: float = inf
-    """The limit for the last update, by the statistics."""
-    _ceiling: float = inf
-    """That of an aggregator which has refused what the statistics admit."""
 
     def on_loss(self, loss: float | None) -> None:
         """Take the mean loss of some steps. Without two losses, nothing counts as sound."""
@@ -47,18 +42,11 @@ class LargeValues:
         """Take the statistics of the version that the next updates start from."""
         self._usual = usual
 
-    def on_verdict(self, verdict: Verdict) -> None:
-        """Learn the limit of an aggregator that refused what the statistics admit."""
-        is_lower = verdict.limit is not None and verdict.limit < self._expected < inf
-        if verdict.reason == Reason.TOO_LARGE and is_lower:
-            self._ceiling = VALUE_LIMIT_MIN
-
     def clamp(self) -> Clamp:
         """Return how to bound the update that is being made."""
-        self._expected = min(self._usual.value_limit, self._ceiling)
         if not self._is_sound:
             return Clamp()
         # Half, because the codec may round a value up by two thirds.
-        bound = self._expected / 2
+        bound = self._usual.value_limit / 2
         to = bound if self._usual.norm_median else self.rules.first_bound
         return Clamp(max(bound, VALUE_LIMIT_MIN), to)

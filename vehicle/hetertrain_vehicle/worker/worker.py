@@ -332,7 +332,6 @@ class Worker:
         update, self.in_flight = self.in_flight, None
         self.cadence.on_verdict(verdict, self.policy, now)
         self.unmerged.on_verdict(verdict)
-        self._large.on_verdict(verdict)
         if verdict.is_refusal:
             self._end_hold_for_update()
         returns = verdict.outcome is UpdateOutcome.REJECTED and verdict.reason != Reason.RUN_ID

@@ -2,7 +2,7 @@
 
 from typing import Annotated
 
-from fastapi import Depends, Path, Query, Request
+from fastapi import Path, Query
 from pydantic import Base64Bytes, Field, field_validator
 
 from hetertrain_cloud.client import routes
@@ -25,21 +25,12 @@ from hetertrain_cloud.schemas.releases import (
     ReleaseStory,
     VehicleShown,
 )
-from hetertrain_core.releases.release import without_interface
 
 router = Router("releases")
 READ, WRITE = needs("releases:read"), needs("releases:write")
 ReleaseName = Annotated[
     str, like(r"[A-Za-z0-9][A-Za-z0-9._-]{0,75}", "MODEL-NUMBER"), Path(description="its name")
 ]
-
-
-def _is_older_command(request: Request) -> bool:
-    """Recognise a command of 0.9.0, which has its HTTP library's default name."""
-    return request.headers.get("User-Agent", "").startswith("python-httpx2/")
-
-
-IsOlder = Annotated[bool, Depends(_is_older_command)]
 
 
 class WhyBack(Body):
@@ -93,12 +84,9 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
 
 
 @router.serve(routes.show_release, READ)
-def show_release(name: ReleaseName, plane: Plane, is_older: IsOlder) -> ReleaseStory:
+def show_release(name: ReleaseName, plane: Plane) -> ReleaseStory:
     """Show a release: its origin, its approvals and its results."""
-    story = _story(plane, plane.database.find(Release, name))
-    if is_older and story.state == Phase.UNSIGNED:
-        return story.model_copy(update={"manifest": without_interface(story.manifest)})
-    return story
+    return _story(plane, plane.database.find(Release, name))
 
 
 @router.serve(routes.list_vehicles, READ)
@@ -124,14 +112,12 @@ def measure_release(
 
 @router.serve(routes.sign_release, WRITE)
 def sign_release(
-    name: ReleaseName, body: NewSignature, caller: Caller, plane: Plane, is_older: IsOlder
+    name: ReleaseName, body: NewSignature, caller: Caller, plane: Plane
 ) -> ReleaseStory:
     """Add a publisher's signature to a release. It then begins, or waits for approval.
     `hetertrain release sign --from` prints this request's body without contacting the cloud.
     """
     with plane.change(caller.name) as change:
-        if is_older:
-            signing.drop_interface(change.find(Release, name))
         release = signing.sign(change, name, body, needs_approval=plane.needs_second_approval)
     measurements.check_not_refused(release)
     return _story(plane, release)

@@ -15,16 +15,14 @@ from hetertrain_core.protocol.messages import GATEWAY_ROLE
 AGGREGATOR, CONTROL = CLOUD_SIGNER, CONTROL_SIGNER
 """The users of the cloud's own parts."""
 _ANY = topics.ANY
-WATCHED_EXTERNALLY = (
+WATCHED = (
     topics.state(_ANY),
     topics.log(_ANY),
     topics.status(_ANY, _ANY),
     topics.members(_ANY, _ANY),
     topics.CELLS,
 )
-"""What the control plane listens to at a broker whose rights it does not manage."""
-WATCHED = (*WATCHED_EXTERNALLY, topics.first_state(_ANY))
-"""And at any other, where it can grant itself the heartbeats of 0.1.0."""
+"""What the control plane listens to."""
 ORDERS = (topics.order(_ANY), topics.jobs(_ANY), topics.inbox(_ANY), topics.CELLS)
 """Where the control plane sends orders, and requests for logs."""
 
@@ -68,9 +66,6 @@ def own_rights(node: str, role: str, jobs: Iterable[str]) -> Rights:
     publish.add(topics.state(node, topics.NO_JOB))
     # Its own state too, to notice another process in its name.
     subscribe = {topics.inbox(node), topics.jobs(node), topics.state(node)}
-    # A node of 0.1.0 must be heard, so that it can be told to upgrade.
-    publish.add(topics.first_state(node))
-    subscribe.add(topics.first_state(node))
     for job in jobs:
         cell = topics.CLOUD_CELL if role == GATEWAY_ROLE else _ANY
         # Its heartbeat too: an aggregator sends its model to whoever it hears.
@@ -97,7 +92,7 @@ def aggregator_rights() -> Rights:
     status = topics.status(_ANY, cloud)
     publish = {topics.inbox(_ANY), topics.down(_ANY, cloud, _ANY), topics.sync(_ANY, cloud), status}
     subscribe = {topics.up(_ANY, cloud, _ANY, _ANY), topics.state(_ANY, _ANY, cloud), status}
-    subscribe |= {topics.files(_ANY, cloud), topics.first_state(_ANY)}
+    subscribe.add(topics.files(_ANY, cloud))
     bursts = {topics.burst(AGGREGATOR)}  # Only the cloud may test the broker's rates.
     return Rights(frozenset(publish | bursts), frozenset(subscribe | bursts))
 

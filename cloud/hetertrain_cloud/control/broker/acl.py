@@ -105,7 +105,7 @@ def shard_acl(fleet: FleetRights, gateways: Collection[str]) -> str:
         more = {topics.CELLS, topics.jobs(_ANY), *map(topics.order, jobs)}
         more |= {topics.presence(job, name) for job in (topics.NO_JOB, *jobs)}
         # Also vehicles that have no job, or come for one that has no gateway yet.
-        heard = {topics.first_state(_ANY), topics.state(_ANY), topics.log(_ANY)}
+        heard = {topics.state(_ANY), topics.log(_ANY)}
         users[name] = Rights(own.publish | more, own.subscribe | heard)
     return _render(fleet, users)
 

@@ -268,17 +268,6 @@ class Node(Table):
     __table_args__ = (Index("ix_node_state_name", "state", "name"),)
 
 
-class InboxLease(Table):
-    """Unused. Replicas of 0.9.0 read it during a rolling upgrade, so the next release drops it."""
-
-    __tablename__ = "inbox_lease"
-
-    gateway: Mapped[str] = mapped_column(_NAME, primary_key=True)
-    node: Mapped[str] = mapped_column(_NAME, primary_key=True)
-    granted_at: Mapped[datetime] = mapped_column(UtcTime)
-    expires_at: Mapped[datetime] = mapped_column(UtcTime)
-
-
 class BrokerGuest(Table):
     """A vehicle that a broker lists because it has been there (``control.broker.guests``)."""
 

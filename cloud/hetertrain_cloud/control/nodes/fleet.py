@@ -92,7 +92,7 @@ class NodeFilter(BaseModel):
     software: Word | None = Field(
         None,
         description="only nodes that last ran this version, as `by_software` of /fleet names it",
-        examples=["0.9.0.dev0"],
+        examples=["0.11.0.dev0"],
     )
     expires_within_days: int | None = Field(
         None, ge=0, le=3660, description="only nodes whose certificate expires by this time"

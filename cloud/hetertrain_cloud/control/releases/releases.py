@@ -168,10 +168,9 @@ def create(change: Change, wanted: NewRelease, version: int, origin: Origin) -> 
     chosen = defaults.choose(given, _situation(change, release))
     release.watch, release.reports_min = chosen.watch, chosen.reports
     release.shares, release.vehicles_min = chosen.shares, chosen.vehicles
-    if chosen.has_default_rule:
-        release.origin = release.origin.changed(has_default_rule=True)
-    if chosen.has_default_stages:
-        release.origin = release.origin.changed(has_default_stages=True)
+    release.origin = release.origin.changed(
+        has_default_rule=chosen.has_default_rule, has_default_stages=chosen.has_default_stages
+    )
     if number > 1:  # Nothing is known of a first release's application.
         check_rule(chosen.watch, (each for _, each in earlier_records(change.transaction, release)))
     change.add(release, "release_created")
@@ -304,9 +303,9 @@ def promote(
             shadow_approved_by=release.approved_by,
             share=release.shares[0] if share is None else share,
         )
-        release.origin = release.origin.changed(promotion=promotion, shadow=comparison)
-        if has_default_stages != release.origin.has_default_stages:
-            release.origin = release.origin.changed(has_default_stages=has_default_stages)
+        release.origin = release.origin.changed(
+            promotion=promotion, shadow=comparison, has_default_stages=has_default_stages
+        )
         release.frame, release.approved_by = pack(signed), None
         _begin(change, release, needs_approval=needs_approval)
 

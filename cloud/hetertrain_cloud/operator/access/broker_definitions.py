@@ -40,9 +40,7 @@ def _run(arguments: argparse.Namespace) -> int:
     jobs = [topics.check_name("job", job) for job in arguments.jobs or ()] or [topics.ANY]
     users, inboxes = {}, () if arguments.confine_gateways else (topics.ANY,)
     if arguments.cloud:
-        users[access.CONTROL] = access.Rights(
-            frozenset(access.ORDERS), frozenset(access.WATCHED_EXTERNALLY)
-        )
+        users[access.CONTROL] = access.Rights(frozenset(access.ORDERS), frozenset(access.WATCHED))
         users[access.AGGREGATOR] = access.aggregator_rights()
     for name, role in nodes:
         if topics.check_name(role, name) in RESERVED_NAMES or name in users:

@@ -42,7 +42,6 @@ from hetertrain_core.releases.packages.packages import (
 from hetertrain_core.releases.packages.task_imports import (
     export_libraries,
     needed_libraries,
-    needed_versions,
 )
 from hetertrain_core.storage.files import sha256_of
 
@@ -110,7 +109,6 @@ def prepare(
         "for_export": export_libraries(files, module, class_name) if exports else (),
     }
     libraries, unchecked = declared_libraries(source)
-    imported["requirements"] = libraries.requirements + needed_versions(files, module, class_name)
     libraries = libraries.model_copy(update=imported)
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in unchecked)
     _check_name(source, module)

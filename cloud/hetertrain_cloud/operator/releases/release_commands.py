@@ -193,7 +193,7 @@ def _margin(text: str) -> float:
 
 
 def _rule(text: str) -> str:
-    """Read a rule into the form that a manifest has."""
+    """Check a rule, and return it as a manifest has it."""
     from hetertrain_core.releases.release import chosen_watch
 
     try:

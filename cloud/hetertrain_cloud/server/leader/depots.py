@@ -8,7 +8,7 @@ The leader also adds to each depot's record (``control.depots``) what only the b
 calls a connected depot until it has confirmed its orders.
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -18,7 +18,7 @@ from hetertrain_cloud.control import depots as records
 from hetertrain_cloud.control import shards
 from hetertrain_cloud.control.db.tables import BrokerGuest, Job, Shard
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.schemas.depots import DepotShown, UnconfirmedOrder
+from hetertrain_cloud.schemas.depots import DepotShown
 from hetertrain_core.identity.check_in import DEPOT_CHECK_IN_SECONDS
 from hetertrain_core.protocol import topics
 from hetertrain_core.protocol.exchanges.cell_status import (
@@ -47,15 +47,6 @@ class _Connection:
     """Why it was last called."""
     call_at: datetime | None = None
     pause: timedelta = CALL_PAUSE_MIN
-    is_cut: bool = False
-    """Whether its last list may lack vehicles whose assignments it holds."""
-    exhausted_at: datetime | None = None
-    """When its list confirmed all that it can."""
-
-    def can_confirm(self, order: UnconfirmedOrder) -> bool:
-        """Tell whether a call may bring an order's confirmation."""
-        since = self.exhausted_at
-        return order.kind == "revocation" or since is None or order.at >= since
 
     def is_mute(self, now: datetime) -> bool:
         """Tell whether it has answered twice without checking in. A link that has died unnoticed
@@ -123,22 +114,14 @@ class Depots:
             return
         numbers = {node: number for each in parts for node, number in each.numbers.items()}
         link, now = self._connections.setdefault(depot, _Connection()), self._plane.now()
-        link.is_cut = not held.parts and len(numbers) == DEPOT_VEHICLES_MAX
+        is_cut = not held.parts and len(numbers) == DEPOT_VEHICLES_MAX
         link.lists = link.lists[0] if link.lists else now, now
-        self._held[depot] = {**dict.fromkeys(self._guests(depot) if link.is_cut else ()), **numbers}
+        self._held[depot] = {**dict.fromkeys(self._guests(depot) if is_cut else ()), **numbers}
         self._unanswered.add(depot)
 
     def _guests(self, depot: str) -> Sequence[str]:
         with self._plane.database.read() as transaction:
             return transaction.scalars(select(BrokerGuest.node).filter_by(broker=depot)).all()
-
-    def note_lacking(self, depot: str, numbers: Collection[int | None]) -> None:
-        """Note the numbers in a depot's list that are not the newest. If only unlisted vehicles of
-        a cut list are left, no further call can confirm them, and each would cost the metered link.
-        """
-        link = self._connections.setdefault(depot, _Connection())
-        is_exhausted = link.is_cut and set(numbers) == {None}
-        link.exhausted_at = self._plane.now() if is_exhausted else None
 
     def confirm(self, depot: str, number: int) -> None:
         """Record that a depot holds the assignments that follow from the orders up to a number."""
@@ -214,8 +197,7 @@ def _owed(cell: Shard, record: DepotShown, link: _Connection, now: datetime) -> 
     """Return the reasons to call a depot, each of which is false if it does not apply."""
     # A full disk saves no order, so the pauses start again when a problem ends.
     problems = sorted(cell.problems)
-    owed = filter(link.can_confirm, record.unconfirmed)
-    orders = [(each.kind, each.count, each.at, problems) for each in owed]
+    orders = [(each.kind, each.count, each.at, problems) for each in record.unconfirmed]
     if link.lists is None:
         # The hour keeps a replayed check-in from causing many calls on a metered link.
         return orders, cell.refusal and now.replace(minute=0, second=0, microsecond=0)

@@ -118,8 +118,6 @@ class Listener:
                     pass  # Deliveries, and the passing of time.
 
     def _take(self, topic: str, frame: bytes, *, is_retained: bool = False) -> None:
-        if is_retained and topics.is_first_state(topic):
-            return  # The node may have been upgraded since; nothing replaces this heartbeat.
         try:
             message = unpack(frame)
         except FrameError as error:
@@ -135,8 +133,6 @@ class Listener:
     ) -> None:
         match message:
             case NodeState() if topic == topics.state(message.node, message.job, message.cell):
-                self._hear_state(message, is_retained=is_retained)
-            case NodeState() if topic == topics.first_state(message.node):
                 self._hear_state(message, is_retained=is_retained)
             case AggregatorStatus() if topic == topics.status(message.job, message.cell):
                 self._live.on_status(message)

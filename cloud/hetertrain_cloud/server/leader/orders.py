@@ -209,7 +209,6 @@ class Orders:
                 self._connection.publish((Outgoing(topics.inbox(depot), frame),))
         if gone := tuple(n for n, number in held.items() if number is not None and n not in active):
             self._connection.publish((call(depot, gone[:DEPOT_VEHICLES_MAX]),))
-        self.depots.note_lacking(depot, lacking.values())
         if not lacking:
             # The previous round's number, since this round may have read the releases too early.
             self.depots.confirm(depot, self._change)

@@ -307,7 +307,7 @@ class Downlink:
             room_bytes = (self.broadcaster.packet_bytes_max or PACKET_BYTES) // 2
             longest = max(len(node) + SEQ_BYTES for node, _ in verdict.known)
             verdict = replace(verdict, known=verdict.known[: room_bytes // longest])
-        self._publish(topics.inbox(verdict.node), replace(verdict, has_receipt=True))
+        self._publish(topics.inbox(verdict.node), verdict)
 
     def received(self, topic: str, frame: bytes, now: float) -> DownlinkReady:
         """Handle a frame. A bad one becomes a ``FrameRefused``, and an empty one is ignored."""
@@ -326,8 +326,6 @@ class Downlink:
     def _is_outdated(self, topic: str, message: Message, now: float) -> bool:
         """Tell whether a message is an outdated node's, which gets a notice and no other answer."""
         sender = topics.sender_of(topic)
-        if isinstance(message, NodeState) and topic == topics.first_state(message.node):
-            sender = message.node
         if not (isinstance(message, NodeState) and message.node == sender):
             return sender in self._outdated
         if message.job == self.job and (notice := self._outdated.on_heartbeat(message, now)):

@@ -39,7 +39,7 @@ class Inventory(Message):
     node: Name
     payload: Payload
     """At most 15 KiB of zlib, with at most 64 KiB of JSON: ``architecture`` (``aarch64``),
-    ``python`` (``3.11.2``), ``libc`` (``glibc 2.36``), and ``distributions``, which has versions by
+    ``python`` (``3.14.2``), ``libc`` (``glibc 2.36``), and ``distributions``, which has versions by
     normalised name."""
 
     @property

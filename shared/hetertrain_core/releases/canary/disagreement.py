@@ -46,7 +46,7 @@ OTHER_SIGNALS = Why("it cannot compare, because the models' signals differ", Rea
 OLD_UNFIT = Why("it cannot compare: its application cannot run the old model", ReasonCode.DECLINED)
 _NO_MEASURE = "no measure fits the outputs: give hetertrain.runner a working disagreement function"
 _OLD_FAILS = "the old model fails, so nothing is compared: release with another rule, or none"
-_NO_REPORTS = "no disagreement is reported: the application needs hetertrain.runner of 0.9 or later"
+_NO_REPORTS = "no disagreement is reported: the application must run both models"
 
 
 class DisagreementReport(NamedTuple):

@@ -19,7 +19,7 @@ from hetertrain_core.releases.packages.package_reuse import ENTRY
 OUTLINE = ".hetertrain/outline.json"
 OUTLINE_BYTES_MAX = 1 << 19
 FORMAT_FACT, FORMAT = "package_format", 3
-"""Stored jobs, and those that a command of 0.9.0 creates, may have this fact in ``needs``."""
+"""Stored jobs may have this fact in ``needs``."""
 # A counted repetition of Unicode's \w would compile to 12 MiB in every agent.
 _Module = Annotated[str, Field(pattern=r"^\w+$", max_length=128)]
 

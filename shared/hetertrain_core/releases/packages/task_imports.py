@@ -21,12 +21,6 @@ _NEVER_TRUE = (
 """Conditions under which an imported module runs nothing."""
 _IMPORTERS = ("importlib.import_module", "import_module", "__import__")
 _ON_EVERY_VEHICLE = frozenset(("hetertrain", "numpy", "torch", *sys.stdlib_module_names))
-_NEWER_EXPORTS = """
-    ClassCalibration ClassCorrection Correction Finding Frames Log OldModel Outcome Released Row
-    Shadow Signal Skipped Status Table TargetWindows Trip Trips Windows read_columns
-"""
-_NEWER_NAMES = {f"hetertrain.{name}": "hetertrain>=0.10.0.dev0" for name in _NEWER_EXPORTS.split()}
-"""What the oldest supported vehicles lack, and the requirement that says so."""
 _TRAINING_METHODS = ("__init__", "model", "train_batches", "optimizer", "local_step")
 
 
@@ -96,21 +90,6 @@ def needed_libraries(
     Raises:
         TaskError: one of its modules is not valid Python.
     """
-    names = _certain_names(files, module, class_name, methods)
-    own = {part.partition(".")[0] for name in files for part in name.split("/")}
-    foreign = filter(str.isidentifier, names - own - _ON_EVERY_VEHICLE - {"__main__"})
-    return tuple(sorted(filter(find_spec, foreign)))
-
-
-def needed_versions(files: Mapping[str, Path], module: str, class_name: str) -> tuple[str, ...]:
-    """Return the requirements on Heter-Train's version that a task's certain imports imply."""
-    names = _certain_names(files, module, class_name, _TRAINING_METHODS)
-    return tuple(sorted({_NEWER_NAMES[name] for name in names & _NEWER_NAMES.keys()}))
-
-
-def _certain_names(
-    files: Mapping[str, Path], module: str, class_name: str, methods: tuple[str, ...]
-) -> set[str]:
     names: set[str] = set()
     classes = _follow(files, [module], names)
     if not any(_is_task(each, class_name) for each, _ in classes):
@@ -125,7 +104,9 @@ def _certain_names(
                 _follow(files, list(_certain_imports(method.body, package)), names)
         if is_lightning and "pytorch_lightning" not in names:
             names.add("lightning")  # The module may come from an installed library.
-    return names
+    own = {part.partition(".")[0] for name in files for part in name.split("/")}
+    foreign = filter(str.isidentifier, names - own - _ON_EVERY_VEHICLE - {"__main__"})
+    return tuple(sorted(filter(find_spec, foreign)))
 
 
 def _follow(

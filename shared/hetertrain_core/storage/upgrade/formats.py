@@ -15,7 +15,7 @@ release  vehicle      gateway      job          model file  codec    control dat
 0.8.0    3            9            8            3           1 and 3  0031
 0.9.0    3            9            8            3           1 and 3  0032
 0.10.0   3            9            8            3           1 and 3  0033
-0.11.0   3            9            8            3           1 and 3  0034
+0.11.0   3            9            8            3           1 and 3  0036
 =======  ===========  ===========  ===========  ==========  =======  ================
 
 The columns for a vehicle, a gateway and a job have the formats of their folders.

@@ -88,7 +88,7 @@ def test_the_manual_lists_each_roles_topics() -> None:
         cells[1].strip(" `"): [set(re.findall(r"`(.+?)`", cell)) for cell in cells[2:4]]
         for cells in (line.split("|") for line in table.splitlines() if line.startswith("|"))
     }
-    control = access.Rights(frozenset(access.ORDERS), frozenset(access.WATCHED_EXTERNALLY))
+    control = access.Rights(frozenset(access.ORDERS), frozenset(access.WATCHED))
 
     for rights, names in (
         (access.node_rights("NODE", "vehicle", ["JOB"]), ("every node", "a vehicle, also")),

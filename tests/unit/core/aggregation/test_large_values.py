@@ -16,7 +16,7 @@ from hetertrain_core.learning.layout import ParameterLayout
 from hetertrain_core.learning.policy import SYNC_PRESETS, VALUE_LIMIT_MAX, Statistics, WeightPolicy
 from hetertrain_core.learning.tiers import TIERS
 from hetertrain_core.protocol.frames import pack
-from hetertrain_core.protocol.messages import Reason, UpdateOutcome, Verdict
+from hetertrain_core.protocol.messages import Reason, UpdateOutcome
 from hetertrain_core.protocol.model import Checkpoint
 from hetertrain_edge.updates.gateway import Gateway
 from hetertrain_vehicle.worker.worker import Worker
@@ -130,14 +130,6 @@ def test_a_sound_node_clamps_only_the_values_that_would_be_refused(median, value
 @pytest.mark.parametrize("losses", [(1.0, 11.0), (None, None), (None, 1.0), (1.0, None)])
 def test_a_node_without_evidence_of_sound_training_hides_nothing(losses):
     assert sent(started(Statistics()), losses) == [50_000, 0.25]
-
-
-def test_a_node_keeps_to_the_limit_of_an_older_gateway():
-    worker = started(LARGE)
-    assert sent(worker, (9.0, 5.0))[0] == 50_000
-    refusal = {"outcome": UpdateOutcome.QUARANTINED, "reason": Reason.TOO_LARGE, "limit": 1024.0}
-    worker.handle(Verdict(node="n0", seq=1, **refusal), 0.0)
-    assert sent(worker, (5.0, 5.0), now=200.0)[0] == 512
 
 
 def test_a_large_variance_does_not_round_the_weights_beside_it_to_zero():

@@ -1,16 +1,12 @@
 """A folder with task.py is a package, and a package names the libraries that it needs."""
 
 import sys
-from dataclasses import replace
 
 import pytest
 
 from hetertrain._task import find_task
-from hetertrain_core.releases.packages.libraries import unmet
-from hetertrain_core.releases.packages.machine import this_machine
-from hetertrain_core.releases.packages.package_outline import Libraries
 from hetertrain_core.releases.packages.packages import archive, files_of, locate, unpack_archive
-from hetertrain_core.releases.packages.task_imports import needed_libraries, needed_versions
+from hetertrain_core.releases.packages.task_imports import needed_libraries
 
 TASK = """
 import hetertrain
@@ -78,21 +74,3 @@ def test_only_libraries_that_training_certainly_imports_are_needed(tmp_path, tex
     (tmp_path / "plot.py").write_text("import pytest")
     source, *names = locate(str(tmp_path))
     assert needed_libraries(files_of(source), *names) == needed
-
-
-@pytest.mark.parametrize(
-    ("text", "is_declined"),
-    [
-        ("from hetertrain import read_columns", True),
-        ("from hetertrain import read_table", False),
-        ("try: from hetertrain import read_columns\nexcept ImportError: pass", False),
-    ],
-)
-def test_a_task_with_a_new_name_requires_the_version_that_has_it(tmp_path, text, is_declined):
-    (tmp_path / "task.py").write_text(text + TASK)
-    source, *names = locate(str(tmp_path / "task.py"))
-    needed = Libraries(requirements=needed_versions(files_of(source), *names))
-    older = replace(this_machine(), distributions={"hetertrain": "0.9.0"})
-    reason = "hetertrain>=0.10.0.dev0 is missing (found 0.9.0)"
-    assert unmet(needed, older) == (reason,) * is_declined
-    assert unmet(needed) == unmet(needed, this_machine()) == ()

@@ -10,7 +10,7 @@ from hetertrain._sandbox.signature import check_names, model_signature
 from hetertrain._task.names import Names
 from hetertrain_cloud.control.releases.create.interface import declare
 from hetertrain_core.base.errors import TaskError
-from hetertrain_core.releases.release import Manifest, ReleaseFile, files_of, without_interface
+from hetertrain_core.releases.release import Manifest, ReleaseFile, files_of
 
 
 def names(signals=0, classes=0):
@@ -69,5 +69,3 @@ def test_a_thousand_classes_travel_as_a_file_that_every_format_needs(tmp_path):
 
     manifest = Manifest(job="signs", number=1, version=1, files=files, interface=short)
     assert Manifest.model_validate_json(manifest.text()) == manifest
-    older = manifest.model_copy(update={"interface": None})
-    assert without_interface(manifest.text()) == older.text()

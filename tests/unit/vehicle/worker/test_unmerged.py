@@ -48,7 +48,7 @@ class Node:
 
     def verdict(self, outcome: UpdateOutcome = UpdateOutcome.MERGED) -> None:
         seq = self.worker.next_seq - 1
-        verdict = Verdict(node="n0", seq=seq, outcome=outcome, has_receipt=True)
+        verdict = Verdict(node="n0", seq=seq, outcome=outcome)
         self.worker.handle(verdict, self.now)
 
     def receipt(self, version: int) -> None:

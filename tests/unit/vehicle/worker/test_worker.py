@@ -390,7 +390,7 @@ def test_a_node_needs_little_memory_beside_the_model_and_its_own_two_vectors() -
             assert worker.handle(said, 10.0 * version + 9.0).publish is not None
             receipt = Receipt(node="n0", seq=worker.next_seq - 1, version=version + 1)
             worker.handle(receipt, 10.0 * version + 9.1)
-            worker.handle(replace(settled(worker), has_receipt=True), 10.0 * version + 9.2)
+            worker.handle(settled(worker), 10.0 * version + 9.2)
         peak_bytes = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()

@@ -18,7 +18,6 @@ from hetertrain_core.protocol.frames import unpack_as
 from hetertrain_core.releases.messages import Publishers
 from hetertrain_core.releases.messages import Release as SignedRelease
 from hetertrain_core.releases.packages.packages import check_release, digest_of
-from hetertrain_core.releases.release import without_interface
 
 
 class NewSignature(Body):
@@ -53,15 +52,6 @@ class NewRetry(Body):
         strict=False, description="the signed list that names the publisher, in Base64"
     )
     signature: Base64Bytes = Field(strict=False, description="in Base64")
-
-
-def drop_interface(release: Release) -> None:
-    """Give an unsigned release the manifest that a command of 0.9.0 has been shown."""
-    manifest = without_interface(release.manifest)
-    if release.state == Phase.UNSIGNED and manifest != release.manifest:
-        doubt = "a command of 0.9.0 has signed it, so it has no interface for applications to check"
-        release.manifest = manifest
-        release.origin = release.origin.changed(doubts=[*release.origin.doubts, doubt])
 
 
 def sign(change: Change, name: str, given: NewSignature, *, needs_approval: bool) -> Release:

@@ -227,7 +227,6 @@ def test_a_depot_with_a_cut_list_gets_all_orders_and_only_its_vehicles_confirm(s
 
     assert all(site.held[car] > before[car] for car in CARS)
     assert [each["name"] for each in site.show(1)["unconfirmed_by"]] == ["depot"]
-    assert site.talk(600) == 0, "no call could confirm more"
     site.say(1, 0, 1, 2, 3, state="taken_back", codes=int(ReasonCode.RECALLED))
     assert site.show(1)["is_rollback_confirmed"]
 

@@ -314,7 +314,6 @@ def test_a_vehicle_may_speak_in_its_own_name_and_hear_its_jobs_only() -> None:
     rights = node_rights("car-1", "vehicle", ["fleet"])
     assert rights.publish == {
         *(f"ht/1/node/car-1/state/{job}/+" for job in ("fleet", "none", "_probe")),
-        "ht/1/node/car-1/state",  # Where an agent of 9092b99 is told to upgrade.
         "ht/1/node/car-1/log",
         "ht/1/node/car-1/files/+",
         "ht/1/fleet/+/up/+/car-1",
@@ -323,7 +322,6 @@ def test_a_vehicle_may_speak_in_its_own_name_and_hear_its_jobs_only() -> None:
         "ht/1/node/car-1/in",
         "ht/1/node/car-1/in/+",
         "ht/1/node/car-1/jobs",
-        "ht/1/node/car-1/state",
         "ht/1/node/car-1/state/+/+",
         "ht/1/fleet/+/down/+",
         "ht/1/fleet/+/sync",

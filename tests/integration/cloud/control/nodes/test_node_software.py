@@ -21,9 +21,9 @@ from tests.support.cloud.depot import relay
 STATE = NodeState(node="car", job="fleet", cell="cloud", tier="t2", role="vehicle", is_online=True)
 
 
-def hear(bench, frame, topic=None):
+def hear(bench, frame):
     listener = Listener(bench.plane, MagicMock(), MagicMock(), lambda *_: False, MagicMock())
-    listener._take(topic or topics.state("car", "fleet", "cloud"), frame)
+    listener._take(topics.state("car", "fleet", "cloud"), frame)
 
 
 def counted(bench, client):
@@ -35,10 +35,10 @@ def counted(bench, client):
 def test_nodes_are_counted_and_filtered_by_version_behind_gateways_and_while_parked(bench):
     client = bench.client()
     enrol(bench, client, ["car", "new", "odd", "behind", "unheard"])
-    hear(bench, pack(replace(STATE, agent="0.1.0")), topics.first_state("car"))
+    hear(bench, pack(replace(STATE, agent="0.1.0")))
     say(bench, "new", agent="0.10.0")
     say(bench, "odd", agent="\0<b>")
-    behind = replace(STATE, node="behind", agent="0.9.0.dev0", skipped_batches=3)
+    behind = replace(STATE, node="behind", agent="0.10.0.dev0", skipped_batches=3)
     relay(bench.plane.live, "gate", behind)
     assert client.get("/api/v1/nodes/behind").json()["live"]["skipped_batches"] == 3
     bench.plane.save_seen()
@@ -46,7 +46,7 @@ def test_nodes_are_counted_and_filtered_by_version_behind_gateways_and_while_par
 
     names = {
         "0.1.0": "car",
-        "0.9.0.dev0": "behind",
+        "0.10.0.dev0": "behind",
         "0.10.0": "new",
         "other": "odd",
         "unknown": "unheard",
@@ -65,7 +65,6 @@ def test_a_retained_will_does_not_undo_an_upgrade_and_a_rollback_shows(bench):
     assert counted(bench, client) == {"0.10.0": 1}
 
     say(bench, "car", agent="0.1.0", is_online=False)
-    hear(bench, pack(replace(STATE, agent="0.1.0", is_online=False)), topics.first_state("car"))
     assert counted(bench, client) == {"0.10.0": 1}
 
     say(bench, "car", agent="0.9.0.dev0")

@@ -18,8 +18,8 @@ from tests.support.cloud.console import visit
 from tests.support.cloud.control import JOB, enrol, say
 from tests.support.cloud.depot import relay
 
-OLD, SUPPORTED = "0.8.0.dev0", "0.9.0.dev0"
-REMEDY = "before 0.9.0 are refused: upgrade them"
+OLD, SUPPORTED = "0.9.0.dev0", "0.10.0.dev0"
+REMEDY = "before 0.10.0 are refused: upgrade them"
 
 
 @pytest.fixture
@@ -87,11 +87,11 @@ def test_list_console_and_one_alert_name_it_with_the_remedy(bench, client, node_
 
     (alert,) = alerts_about(client, "old")
     assert alert["code"] == "nodes_outdated"
-    assert "Upgrade it to 0.9.0 or later" in alert["advice"]
+    assert "Upgrade it to 0.10.0 or later" in alert["advice"]
     assert not alerts_about(client, "new")
     assert node_list().count(REMEDY) == 1
     assert ("needs upgrade" in node_list()) == (place in ("online", "in a depot"))
-    assert "upgrade it to 0.9.0 or later" in visit(bench, node.SCREEN, name="old").lower()
+    assert "upgrade it to 0.10.0 or later" in visit(bench, node.SCREEN, name="old").lower()
     assert alert["text"] in visit(bench, overview.SCREEN)
 
 
