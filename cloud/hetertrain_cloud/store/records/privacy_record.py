@@ -4,11 +4,11 @@ Both are notes of the job's store, so they have checksums, and go wherever its h
 """
 
 import base64
-import json
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_core.storage.records import Record
 from hetertrain_core.storage.store import Store
 
 PLAN_NOTE = "privacy plan"
@@ -35,17 +35,20 @@ class VersionPrivacy:
     plan: str
 
 
+_VERSION = Record[VersionPrivacy | None]("privacy", None)
+"""Each version has a note of its own, whose name ends with the version's number."""
+
+
 def note_privacy(store: Store, version: int, privacy: VersionPrivacy) -> None:
     """Add a version's record, in the transaction of its row."""
-    store.note(f"privacy {version}", json.dumps(asdict(privacy)))
+    store.note(f"{_VERSION.name} {version}", _VERSION.to_json(privacy))
 
 
 def privacy_of(history: JobHistory, versions: Iterable[int]) -> dict[int, VersionPrivacy]:
     """Return the records of these versions; those of a plain job have none."""
-    names = {f"privacy {version}": version for version in versions}
-    return {
-        names[n]: VersionPrivacy(**json.loads(text)) for n, text in history.notes(names).items()
-    }
+    names = {f"{_VERSION.name} {version}": version for version in versions}
+    texts = history.notes(names).items()
+    return {names[n]: found for n, text in texts if (found := _VERSION.from_json(text))}
 
 
 def note_plan(store: Store, plan: bytes) -> None:
