@@ -11,7 +11,7 @@ import pytest
 from hypothesis import settings
 
 from hetertrain_core.base.startup import fork_by_default, large_imports
-from tests.support.plugins.marks import SLOW_FILE
+from tests.support.plugins.marks import SLOW_FILE, further_combinations
 from tests.support.processes import fork_server
 
 pytest_plugins = [
@@ -69,6 +69,13 @@ def _umask() -> Iterator[None]:
     os.umask(before)
 
 
+@pytest.fixture
+def blank_plots(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave a report's plots empty. Drawing them is about a quarter of a short trial's cost."""
+    monkeypatch.setattr("matplotlib.figure.Figure.tight_layout", lambda _: None)
+    monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda *_, **__: None)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Fork the processes that build, rehearse or export a task in a test marked ``forks_tasks``.
@@ -78,7 +85,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     # Imported late, because it copies the environment that this file and the plugins set up.
     from tests.support.processes import commands
 
-    fork_server.list_onnx_operators_once()
+    fork_server.spare_repeated_work()
     with pytest.MonkeyPatch.context() as patch:
         if item.get_closest_marker("forks_tasks"):
             patch.setattr(subprocess, "_fork_exec", fork_server.forking_tasks(commands.server_for))
@@ -109,7 +116,12 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run tests in one process if they share a file, the browser or earlier releases."""
+    """Put off further ``combinations`` to script/soak, and assign the tests to processes.
+
+    Tests run in one process if they share a file, the browser or earlier releases.
+    """
+    for item in further_combinations(items):
+        item.add_marker("soak")
     for item in items:
         folder = item.path.parent
         shares = folder if folder.name in ("browser", "compat") else item.path

@@ -41,6 +41,6 @@ def any_bench(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bench]
     url = None
     if request.param == "postgresql":
         server: Postgres = request.getfixturevalue("postgres")
-        url = server.database(f"test_{abs(hash(request.node.name)) % 10**9}")
+        url = server.migrated_database(f"test_{abs(hash(request.node.name)) % 10**9}")
     with control_plane(tmp_path, url) as bench:
         yield bench

@@ -18,7 +18,7 @@ from hetertrain_core.storage.ledger import LedgerFolder
 from hetertrain_core.transport import mqtt
 from hetertrain_edge.relay.cell_queries import CellQueries
 from hetertrain_vehicle.settings import VehicleSettings
-from tests.support.cloud.control import say
+from tests.support.cloud.control import enrol, say
 from tests.support.cloud.queries import light_agent, vehicle
 
 PATH = "/api/v1/questions"
@@ -47,8 +47,10 @@ class Fleet:
         monkeypatch.setattr(VehicleSettings, "verifier", lambda _: self.verifier.check)
         self.settings, self.agents, self.asked, self.behind = {}, {}, [], set()
         self.alter = lambda reply: reply
-        for number in range(NUM_VEHICLES):
-            self._enrol(f"car-{number}", "north" if number < 21 else "south")
+        names = [f"car-{number}" for number in range(NUM_VEHICLES)]
+        for region, own in (("north", names[:21]), ("south", names[21:])):
+            for node in enrol(bench, self.client, own, labels={"region": region}):
+                self._install(node.name, node.certificate)
         self.online = set(self.agents)
         key = load_or_make_key(bench.directory / "control.key").public_key()
         issued = self.plane.authority.issue_node(
@@ -58,10 +60,9 @@ class Fleet:
         self.gateway = CellQueries("edge-1", "fleet", Pipe(self.up), Pipe(self.deliver))
         self.restart()
 
-    def _enrol(self, node, region):
+    def _install(self, node, certificate):
         directory = self.bench.directory
-        enrolled = self.bench.enrol(self.client, node, labels={"region": region})
-        (directory / f"{node}.crt").write_text(enrolled["certificate"])
+        (directory / f"{node}.crt").write_text(certificate)
         self.settings[node] = vehicle(
             directory / "vehicles",
             node,

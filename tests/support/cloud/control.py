@@ -12,19 +12,23 @@ from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 from argon2 import PasswordHasher
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
+from sqlalchemy import URL, Engine, create_engine
 
 from hetertrain_cloud.control.access import users
 from hetertrain_cloud.control.access.pki.authority import Authority
 from hetertrain_cloud.control.api.app import build_app
+from hetertrain_cloud.control.db import engines
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.readiness import DatabaseProbe
-from hetertrain_cloud.control.db.tables import LoginSession, User
+from hetertrain_cloud.control.db.tables import LoginSession, Node, User
 from hetertrain_cloud.control.limiter import Limiter
+from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.schemas.enrolment_tokens import BrokerShown
@@ -144,13 +148,30 @@ def _new_database() -> bytes:
         return Path(folder, "control.db").read_bytes()
 
 
+@cache
+def _model_engine() -> Engine:
+    engine = create_engine("sqlite://", query_cache_size=5000)
+    engine.connect().close()  # The first connection completes the dialect.
+    engine.dispose()
+    return engine
+
+
+def _sharing_engine(url: URL, **options: Any) -> Engine:
+    """Let SQLite's engines share their compiled SQL, or each test would compile it all again."""
+    engine, model = create_engine(url, **options), _model_engine()
+    if engine.name == model.name:
+        engine.dialect, engine._compiled_cache = model.dialect, model._compiled_cache
+    return engine
+
+
 @contextmanager
 def control_plane(directory: Path, url: str | None = None) -> Iterator[Bench]:
     """Build a control plane on a database, SQLite where none is given."""
     clock = Clock()
     file = directory / "control.db"
     is_new = url is None and not file.exists()
-    database = Database(url or f"sqlite:///{file}")
+    with patch.object(engines, "create_engine", _sharing_engine):
+        database = Database(url or f"sqlite:///{file}")
     if is_new:
         file.write_bytes(_new_database())
     else:
@@ -184,9 +205,12 @@ def say(bench: Bench, node: str, **said: Any) -> None:
     bench.plane.live.see(make_state(node, **said))
 
 
-def enrol(bench: Bench, client: TestClient, names: list[str], **claim: Any) -> None:
-    """Enrol nodes with one claim for all."""
-    secret = bench.claim(client, uses=len(names), **claim)
-    for name in names:
-        body = {"claim": secret, "request": bench.request(name)}
-        assert client.post("/api/v1/enrolments", json=body).status_code in (200, 202)
+def enrol(bench: Bench, client: TestClient, names: list[str], **claim: Any) -> list[Node]:
+    """Enrol nodes with one claim and in one transaction. ``Bench.enrol`` goes through the API."""
+    secret, plane = bench.claim(client, uses=len(names), **claim), bench.plane
+    with plane.change("enrolment") as change:
+        requests = map(bench.request, names)
+        nodes = [enrolment.enrol(change, plane.authority, secret, r).node for r in requests]
+    for node in nodes:
+        assert plane.update_access(node) is None
+    return nodes

@@ -87,16 +87,38 @@ def forking_tasks(find_server):
     return fork_exec
 
 
-def list_onnx_operators_once():
-    """Spare each export half a second, in which it parses the source of 500 operators again.
-
-    Does nothing until the exporter is imported.
-    """
+def spare_repeated_work():
+    """Keep the libraries that are imported so far from repeating work that no test is about."""
+    # Each export would parse the source of 500 operators again, which takes half a second.
     if registration := sys.modules.get("torch.onnx._internal.exporter._registration"):
-        library = registration.onnxscript_apis
-        if not hasattr(library.get_torchlib_ops, "cache_info"):
-            library.get_torchlib_ops = cache(library.get_torchlib_ops)
-            library.get_torchlib_ops()
+        _cached(registration.onnxscript_apis, "get_torchlib_ops")()
+        # It would also list PyTorch's operators again for each of their namespaces.
+        if hasattr(utilities := sys.modules["torch._export.utils"], "_materialize_cpp_cia_ops"):
+            _cached(utilities, "_materialize_cpp_cia_ops")()
+    # Each of Lightning's trainers would read the metadata of all installed packages.
+    for library in ("lightning.fabric", "lightning_fabric"):
+        if registry := sys.modules.get(f"{library}.utilities.registry"):
+            _cached(registry, "entry_points")
+    # Each seeding would format the whole stack once for each kind of GPU, in case that fails later.
+    for kind in ("cuda", "xpu", "mtia"):
+        if backend := sys.modules.get(f"torch.{kind}"):
+            backend.traceback = types.SimpleNamespace(format_stack=list)
+
+
+def _cached(module, name):
+    """Let a module's function remember its results, and return it."""
+    if not hasattr(getattr(module, name), "cache_info"):
+        setattr(module, name, cache(getattr(module, name)))
+    return getattr(module, name)
+
+
+def _build_first_uses():
+    """Build what each program would build at its first message and its first query."""
+    frames = sys.modules.get("hetertrain_core.protocol.frames")
+    for kind in getattr(frames, "KINDS", {}).values() if hasattr(frames, "_ADAPTERS") else ():
+        frames._ADAPTERS[kind] = frames.TypeAdapter(kind)
+    if orm := sys.modules.get("sqlalchemy.orm"):
+        orm.configure_mappers()
 
 
 def streams(*descriptors):
@@ -258,7 +280,8 @@ if __name__ == "__main__":
                 raise
     if cli := sys.modules.get("hetertrain._cli"):
         cli.installed_commands()
-    list_onnx_operators_once()
+    spare_repeated_work()
+    _build_first_uses()
     warnings.filterwarnings("ignore", ".* found in sys.modules", RuntimeWarning, "runpy")
     # Otherwise each program would unregister PyTorch's operators at its exit, one by one.
     for finalizer in [*weakref.finalize._registry]:

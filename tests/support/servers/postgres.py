@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +64,17 @@ class Postgres:
     def database(self, name: str) -> str:
         """Make an empty database; return its address."""
         self._run("createdb", "-h", str(self.directory), "-U", "hetertrain", name)
+        return self._address(name)
+
+    def migrated_database(self, name: str) -> str:
+        """Make a database with the control plane's empty tables; return its address."""
+        if not self.sql("SELECT 1 FROM pg_database WHERE datname = 'migrated'"):
+            with closing(Database(self.database("migrated"))) as template:
+                template.migrate()
+        self.sql(f'CREATE DATABASE "{name}" TEMPLATE migrated')
+        return self._address(name)
+
+    def _address(self, name: str) -> str:
         return f"postgresql+psycopg://hetertrain@/{name}?host={self.directory}"
 
     def sql(self, statement: str) -> list[tuple[Any, ...]]:

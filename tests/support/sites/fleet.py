@@ -42,13 +42,15 @@ def await_updates(fleet, nodes):
 
 def train_through_kills_to_a_release(fleet, machines):
     fleet.start()
+    fleet.environment["HETERTRAIN_VEHICLE_STEP_SECONDS_MIN"] = "0.1"
     fleet.run("publisher", "create", "operator")
     for car in CARS:
         fleet.spawn(car, "vehicle", "--config", str(fleet.enrol(car)))
     config, task = fleet.enrol("depot"), str(EXAMPLE / "task.py")
     # The cars would reach their plateau and rest while the site restarts.
     (options := fleet.directory / "job.toml").write_text('pacing = "fixed"')
-    fleet.run("job", "create", "stops", str(options), "--task", task, "--start")
+    # The release checks the export.
+    fleet.run("job", "create", "stops", str(options), "--task", task, "--start", "--skip-export")
     await_updates(fleet, CARS)  # First, or the site would take the processor while they load.
     machines += [start_machine(fleet, rank, config) for rank in range(RANKS)]
     await_updates(fleet, ("depot", *CARS))

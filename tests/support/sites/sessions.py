@@ -30,7 +30,7 @@ from hetertrain_core.protocol.description import fingerprint
 from tests.support.processes.client_job import job_of
 from tests.support.servers.ports import reserve_port
 from tests.support.sites.engines import backward, batch, cut, network, plan_of, sharded, whole
-from tests.support.waiting import WAIT_SECONDS
+from tests.support.waiting import WAIT_SECONDS, poll
 
 STEP_TIMEOUT_SECONDS = 10.0
 RATE, MU, EXAMPLES = 0.1, 0.5, 48
@@ -152,6 +152,7 @@ def the_job_gets_the_metrics_of_its_model_and_a_refused_publish_can_be_repeated(
                 reported = JobHistory(settings["state_directory"] / "fleet").metrics()
             if reported := broadcast(reported):
                 break
+            poll()
             train(replica, 1)
             session.publish(examples=EXAMPLES, steps=1)
         assert round(reported[0]["metrics"]["error"], 4) in measured
@@ -288,6 +289,7 @@ def frozen_tensors_stay_on_their_ranks_and_the_job_learns_which_differ():
         history, versions = JobHistory(settings["state_directory"] / "fleet"), set()
         while not broadcast(results):
             checkpoint = next(session)
+            poll()
             train(stage, 1)
             session.publish(examples=EXAMPLES, steps=1, metrics={"error": 1.0})
             if checkpoint.wants_metrics:

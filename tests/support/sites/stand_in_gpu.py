@@ -17,7 +17,6 @@ import torch.distributed as dist
 from torch.overrides import handle_torch_function, has_torch_function_unary
 from torch.utils import backend_registration
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from hetertrain._task import buffer_copy
 from hetertrain.site import profile
@@ -74,21 +73,36 @@ def _check_devices(operation, args, tensors):
         raise RuntimeError(f"Expected all tensors to be on the same device, in {operation}")
 
 
+def _mapped(change, value):
+    """Change each tensor in an operation's arguments or results, faster than pytree does."""
+    if isinstance(value, torch.Tensor):
+        return change(value)
+    if isinstance(value, list | tuple):
+        return type(value)([_mapped(change, each) for each in value])
+    return value
+
+
 def run(operation, args, kwargs):
-    tensors = [each for each in tree_leaves((args, kwargs)) if isinstance(each, torch.Tensor)]
+    tensors = []
+
+    def on_host(tensor):
+        tensors.append(tensor)
+        return tensor.host if isinstance(tensor, GpuTensor) else tensor
+
+    host_args = _mapped(on_host, args)
+    kwargs = {name: _mapped(on_host, each) for name, each in kwargs.items()}
     is_on_gpu = any(isinstance(each, GpuTensor) for each in tensors)
     if is_on_gpu and operation is not aten.copy_.default:
         assert "c10d" not in operation.namespace, f"{operation} got a GPU tensor"
         _check_devices(operation, args, tensors)
     if target := kwargs.get("device"):
         is_on_gpu = target.type == "gpu"
-        kwargs = kwargs | {"device": torch.device("cpu") if is_on_gpu else target}
-    given = {id(getattr(each, "host", each)): each for each in tensors}
-    args, kwargs = tree_map_only(GpuTensor, lambda each: each.host, (args, kwargs))
-    result = operation(*args, **kwargs)
+        kwargs["device"] = torch.device("cpu") if is_on_gpu else target
+    result = operation(*host_args, **kwargs)
     if not is_on_gpu:
         return result
-    return tree_map_only(torch.Tensor, lambda t: given.get(id(t), GpuTensor(t)), result)
+    given = {id(getattr(each, "host", each)): each for each in tensors}
+    return _mapped(lambda t: given[id(t)] if id(t) in given else GpuTensor(t), result)
 
 
 class Driver(backend_registration._DummyBackendModule):
