@@ -13,6 +13,7 @@ from playwright.sync_api import Browser, Locator, Page, expect
 from tests.browser.looking import PHONE, Looker, go
 from tests.support.cloud.control import PASSWORD
 from tests.support.paths import ROOT
+from tests.support.processes.commands import Forked
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
 WATCH_TEXTS = """
@@ -27,7 +28,7 @@ COLOUR = "(element) => getComputedStyle(element).backgroundColor"
 def staged(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Looker]:
     """Whoever opens pages of the console that ``staged.py`` describes."""
     command = [sys.executable, "-m", "tests.browser.staged", tmp_path_factory.mktemp("staged")]
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as server:
+    with Forked(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as server:
         try:
             looker = Looker(browser, f"https://localhost:{int(server.stdout.readline())}", PASSWORD)
             yield looker

@@ -96,6 +96,7 @@ def run_with_browser(cloud, page, *arguments, account="kim"):
     return said
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("fault", SPOILED)
 def test_a_spoiled_id_token_is_refused(page, provider, fault):
     behaviour, said = SPOILED[fault]

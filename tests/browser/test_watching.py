@@ -17,6 +17,7 @@ from hetertrain_core.transport import mqtt
 from tests.browser.conftest import MARKUP
 from tests.browser.looking import ALL, PHONE, Looker, go, reads, until
 from tests.support.builders import make_state, unmet_rule
+from tests.support.plugins.marks import with_soak
 from tests.support.processes.production import Production
 from tests.support.waiting import WAIT_SECONDS
 
@@ -40,6 +41,8 @@ CHANGING = (
     "New job|Add a .*|Create.*|Delete|New user|Deactivate|Activate|Change role|Set password|More|"
     "Show the last lines|New query"
 )
+WITHOUT_CHANGES = ("", "compare?jobs=fleet&jobs=fleet", "jobs/fleet/refusals", "audit", "settings")
+"""The screens on which no role can change anything."""
 
 
 def test_the_overview_links_to_the_release_and_shows_versions_rise(
@@ -257,7 +260,7 @@ def test_that_an_owner_does_not_share_the_log_is_said_in_the_card(page: Page) ->
     expect(page.get_by_role("region", name="Last lines")).to_have_count(0)
 
 
-@pytest.mark.parametrize("path", [path for _, path in ALL])
+@pytest.mark.parametrize("path", with_soak([path for _, path in ALL], *WITHOUT_CHANGES))
 def test_a_viewer_is_shown_nothing_that_changes_the_fleet(looker: Looker, path: str) -> None:
     with looker.page("viewer") as page:
         go(page, path)

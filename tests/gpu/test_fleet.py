@@ -1,6 +1,6 @@
 """A packaged task in a sandboxed vehicle with an owner's limits, from ``job create`` to a release.
 
-Without a real GPU, the vehicle trains on its CPU.
+Without a real GPU, the vehicle trains on its CPU, as those of the other fleets do.
 """
 
 import time
@@ -82,6 +82,7 @@ def assert_trains(fleet, car, devices, num_failures=0):
     assert (used(), failures) == (devices, num_failures), fleet.logs(car)[-12000:]
 
 
+@pytest.mark.soak
 def test_a_sandboxed_vehicle_trains_within_its_limits_and_installs_the_release(fleet):
     assert_trains(fleet, "car", [DEVICE])
     wait_for(fleet, "car", lambda: fleet.json("job", "status", "gpu")["best_metrics"])

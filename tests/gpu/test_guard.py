@@ -36,6 +36,7 @@ class Clipping(tasks.Sgd):
         return loss
 
 
+@pytest.mark.combinations
 @pytest.mark.parametrize("repeats", [1, 512], ids=["small", "large"])
 @pytest.mark.parametrize("value", [nan, inf, 1e30])
 @pytest.mark.parametrize("kind", [tasks.Sgd, Clipping])
@@ -103,6 +104,7 @@ def cost_of(action):
     return counting.seen
 
 
+@pytest.mark.combinations
 @pytest.mark.parametrize(("kind", "waits"), [(tasks.Plain, 1), (tasks.Sgd, 1), (Clipping, 2)])
 @pytest.mark.parametrize("in_turns", [False, True])
 @on_gpu

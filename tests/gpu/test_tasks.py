@@ -12,6 +12,7 @@ from hetertrain_core.protocol.messages import TrainCommand
 from hetertrain_vehicle.trainer.commands import carry_out_command
 from hetertrain_vehicle.trainer.trainer import Trainer
 from tests.support.gpu import DEVICE, IS_REAL, needs_real_gpu, on_gpu
+from tests.support.plugins.marks import with_soak
 from tests.support.tasks import device_tasks as tasks
 from tests.support.tasks.dry_runs import findings_of
 
@@ -49,7 +50,16 @@ ONLY_REAL = [
     tasks.CompiledWithWeights,
     tasks.PacksSequences,
 ]
-CASES = [*SOUND, *MIXING, *(pytest.param(each, marks=needs_real_gpu) for each in ONLY_REAL)]
+FURTHER = [
+    *(tasks.Sgd, tasks.MovesItsBatch, tasks.UsesTorchmetrics, tasks.PlacesItsTensors),
+    *(tasks.ChannelsLast, tasks.ScalesFloat16, tasks.GeneratesFromCpu, tasks.HeldCriterion),
+    *(tasks.WeighsItsErrors, tasks.CountsItsLabels),
+]
+"""Other tests of this folder train these tasks, or others of their kind."""
+CASES = [
+    *with_soak([*SOUND, *MIXING], *FURTHER),
+    *(pytest.param(each, marks=needs_real_gpu) for each in ONLY_REAL),
+]
 
 
 def trained(kind, versions=3):
@@ -121,7 +131,11 @@ def test_a_model_goes_to_the_gpu_and_back_unchanged():
         assert torch.equal(tensor.cpu(), on_cpu.model.state_dict()[name]), name
 
 
-DRY = [tasks.Plain, tasks.MovesItsBatch, tasks.CallsAMethod, tasks.GlobalWeights]
+DRY = with_soak(
+    [tasks.Plain, tasks.MovesItsBatch, tasks.CallsAMethod, tasks.GlobalWeights],
+    tasks.Plain,
+    tasks.MovesItsBatch,
+)
 
 
 @pytest.mark.parametrize("kind", [*SOUND, *MIXING, *ONLY_REAL[:2]] if IS_REAL else DRY)
@@ -159,7 +173,7 @@ def test_the_dry_run_refuses_no_task_because_two_devices_compute_differently(cou
     assert findings_of(Sampling, tmp_path, node=Node(id="car", device="auto")) == []
 
 
-@pytest.mark.parametrize("kind", MIXING)
+@pytest.mark.parametrize("kind", with_soak(MIXING, tasks.HeldCriterion, tasks.WeighsItsErrors))
 @on_gpu  # Even a step on the CPU would keep later forks of this process from using CUDA.
 def test_a_dry_run_without_a_gpu_names_the_line_and_refuses_nothing(kind, tmp_path):
     lines, first = inspect.getsourcelines(kind)
@@ -171,6 +185,7 @@ def test_a_dry_run_without_a_gpu_names_the_line_and_refuses_nothing(kind, tmp_pa
     assert f"device_tasks.py:{line})" in found.text
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("kind", [tasks.PlacesItsTensors, tasks.AveragesItsModel, tasks.Generates])
 @on_gpu
 def test_a_dry_run_without_a_gpu_finds_nothing_in_a_task_that_places_its_tensors(kind, tmp_path):

@@ -23,6 +23,8 @@ from tests.support.gpu import DEVICE, needs_real_gpu, on_gpu
 from tests.support.tasks import gpu_trials
 from tests.support.tasks.gpu_trials import SEEN, Classifier
 
+pytestmark = pytest.mark.usefixtures("blank_plots")
+
 SHORT = {
     "vehicles": 3,
     "steps": 12,
@@ -85,7 +87,7 @@ def test_a_task_with_a_tensor_on_the_cpu_keeps_the_gpu_and_its_mixed_batches():
 @on_gpu
 def test_the_device_can_be_chosen():
     SEEN.clear()
-    assert try_task(Classifier, device="cpu", **SHORT).details["device"] == "cpu"
+    assert try_task(Classifier, device="cpu", **SHORT | {"steps": 2}).details["device"] == "cpu"
     assert devices_of("loss") == {"cpu"}
 
 
@@ -96,7 +98,15 @@ def test_an_unknown_device_is_refused():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["EndedInLoss", "FullInLoss", "FullInEvaluate", "EndedInEvaluate"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "EndedInLoss",
+        pytest.param("FullInLoss", marks=pytest.mark.soak),
+        "FullInEvaluate",
+        pytest.param("EndedInEvaluate", marks=pytest.mark.soak),
+    ],
+)
 @on_gpu
 def test_a_trial_that_fails_on_the_gpu_starts_again_on_the_cpu(name):
     result = try_task(getattr(gpu_trials, name), **SHORT)

@@ -169,7 +169,16 @@ def devices(capfd):
     return [line.split()[-1] for line in said.out.splitlines() if line.startswith("training on")]
 
 
-@pytest.mark.parametrize("data", ["shuffled", "fixed", "list", "generator", "workers"])
+@pytest.mark.parametrize(
+    "data",
+    [
+        "shuffled",
+        pytest.param("fixed", marks=pytest.mark.soak),
+        pytest.param("list", marks=pytest.mark.soak),
+        "generator",
+        "workers",
+    ],
+)
 @on_gpu
 def test_a_bad_label_in_every_epoch_costs_one_restart(tmp_path, capfd, data):
     with car_with(tmp_path, "label", data) as car:

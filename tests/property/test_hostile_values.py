@@ -52,7 +52,8 @@ def test_no_text_of_any_message_leads_a_node_to_its_owners_files(role):
     [
         ("cell", 1.0),
         ("enrolment", 1.0),
-        *((role, 0.05) for role in ("vehicle", "private vehicle", "gateway")),
+        ("vehicle", 0.05),
+        ("gateway", 0.05),
         *(
             pytest.param(role, 0.1, marks=pytest.mark.soak)
             for role in ROLES

@@ -45,6 +45,7 @@ def stopped_run(directory, state, data=None, invited_after=30.0, **settings):
     return run
 
 
+@pytest.mark.combinations
 @pytest.mark.parametrize("settings", [UNPINNED, {}])
 @pytest.mark.parametrize("state", ["paused", "completed"])
 @pytest.mark.slow

@@ -56,8 +56,7 @@ DECISIONS = (
     "seeds",
     [
         pytest.param(range(2), id="quick"),
-        pytest.param(range(2, 6), id="more", marks=pytest.mark.slow),
-        pytest.param(range(6, 100), id="search", marks=pytest.mark.soak),
+        pytest.param(range(2, 100), id="search", marks=pytest.mark.soak),
     ],
 )
 @pytest.mark.parametrize("truth", [True, False])

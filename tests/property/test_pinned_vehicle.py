@@ -76,7 +76,15 @@ def give_orders(run: Run, chance: random.Random, signed) -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))]
+    "seed",
+    [
+        0,
+        1,
+        *(
+            pytest.param(n, marks=pytest.mark.slow if n < 4 else pytest.mark.soak)
+            for n in range(2, 12)
+        ),
+    ],
 )
 def test_two_vehicles_with_different_data_have_the_same_transcript(tmp_path, seed):
     chance = random.Random(seed)

@@ -68,13 +68,14 @@ def test_a_seed_gives_the_same_bytes_again_and_in_another_process() -> None:
     assert digests(simulate(scenario, 2)) != digests(first)
 
 
-@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 20), marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 20), marks=pytest.mark.soak)])
 def test_random_fleets_break_no_promise(seeds: range) -> None:
     for seed in seeds:
         failure = fuzz_one(seed)
         assert failure is None, f"{failure.message}\nreplay: {failure.replay}"
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 @pytest.mark.parametrize("drops", ["", "autonomy forms broker rules crashes tiers joins roaming"])
 def test_a_gateways_work_on_a_version_that_a_power_cut_took_counts_exactly(drops: str) -> None:
@@ -206,7 +207,7 @@ def test_an_acknowledgement_before_the_journal_is_found(monkeypatch: pytest.Monk
         [simulate(scenario, seed) for seed in range(10)]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.usefixtures("settles_soon")
 def test_real_gradients_learn_in_virtual_time() -> None:
     task = "hetertrain_lab.digits:SmallDigitsTask"

@@ -551,6 +551,7 @@ def test_an_unusable_archive_is_refused_by_name_and_leaves_the_target_empty(site
     put_back(target, good)
 
 
+@pytest.mark.variations
 @on_both
 @pytest.mark.slow
 def test_a_running_or_used_target_is_refused_and_untouched(site, source):

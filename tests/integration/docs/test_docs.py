@@ -42,12 +42,13 @@ SHORTENED = {
 """Other tests train and search at length, and a smaller fleet checks that task's export."""
 FORKED = re.compile(
     r"(?P<variables>(\w+=[\w=,]+ )*)"
-    r"(?P<program>hetertrain(?= demo | try | simulate \S+toml|.* --task )"
+    r"(?P<program>hetertrain(?= (demo|try|aggregator|broker|gateway)\b| simulate \S+toml"
+    r"|.* --task )"
     r"|python(?= examples/commands/)) "
     r"(?P<arguments>[\w ./:=-]+)"
 )
-"""Commands that import PyTorch and need no shell. The README's demo, ``simulate --fuzz``,
-``test_try.py`` and the production set-up below start such commands as new interpreters."""
+"""Commands with large imports that need no shell. The README's demo, ``simulate --fuzz``,
+``test_try.py`` and the production set-ups start such commands as new interpreters."""
 
 
 def blocks() -> list[str]:

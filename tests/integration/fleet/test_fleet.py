@@ -89,7 +89,7 @@ def watched(tmp_path: Path) -> Iterator[Watched]:
         yield made
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_versions_go_on_when_a_vehicle_and_a_gateway_are_killed(watched: Watched) -> None:
     wait_until(lambda: watched.version() >= 5, "the first versions")
     watched.fleet.kill("vehicle-01")

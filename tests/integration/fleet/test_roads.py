@@ -2,7 +2,7 @@
 and come back, over TLS with certificates of their enrolment; and each update that was acknowledged
 is in the model exactly once.
 
-Here for a minute with a few; ``script/soak`` runs 20 vehicles for 15 minutes.
+By default it takes a minute with a few; a stage of ``script/soak`` runs 20 vehicles for 15 minutes.
 """
 
 from __future__ import annotations
@@ -113,6 +113,7 @@ def counted(fleet: Production) -> Counter[tuple[str, int]]:
     return Counter((c[0], int(c[1])) for row in fleet.versions() for c in row["contributions"])
 
 
+@pytest.mark.soak
 def test_each_acknowledged_update_of_a_fleet_on_the_road_is_in_the_model_exactly_once(
     fleet: Production,
 ) -> None:

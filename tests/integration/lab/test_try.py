@@ -17,6 +17,7 @@ from hetertrain._sandbox.sandbox import weaknesses
 from hetertrain._task import find_task
 from hetertrain_core.base.errors import SettingsError, TaskError
 from hetertrain_lab.sim.learning.dealing import deal_table
+from tests.support.processes.commands import run_program
 from tests.support.waiting import WAIT_SECONDS
 
 TASK = """
@@ -80,14 +81,7 @@ def test_a_file_and_a_table_are_enough_to_see_what_a_fleet_brings(
     (tmp_path / "beside.py").write_text('FILE = "trips.parquet"\n')
     command = [sys.executable, "-m", "hetertrain", "try", "slopes.py", "--vehicles", "5"]
     command += ["--data", table.name, "--by", "car", "--steps", "300", "--set", "rate=0.02"]
-    done = subprocess.run(
-        [*command, "--step-seconds", "0.16", "--json"],
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=WAIT_SECONDS,
-        check=False,
-    )
+    done = run_program([*command, "--step-seconds", "0.16", "--json"], cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     results = json.loads(done.stdout)["results"]
     assert results["metric"] == "score"

@@ -99,7 +99,9 @@ def test_no_code_runs_beside_a_thread_that_began_earlier(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("abi", "key"), [(1, "EC"), (6, "EC"), (6, "TSS2")])
+@pytest.mark.parametrize(
+    ("abi", "key"), [(1, "EC"), pytest.param(6, "EC", marks=pytest.mark.soak), (6, "TSS2")]
+)
 def test_a_trainer_holds_all_threads_and_its_loader_works_under_the_longest_name(
     code: Path, monkeypatch: pytest.MonkeyPatch, abi: int, key: str
 ) -> None:

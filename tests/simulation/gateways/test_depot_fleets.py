@@ -1,6 +1,7 @@
 """Random fleets behind real depots keep their promises, and the simulation notices planted bugs."""
 
 from collections import Counter
+from functools import cache
 
 import pytest
 
@@ -26,8 +27,12 @@ def run(seed):
     return simulate_depots(fuzz.depot_scenario(seed), seed)
 
 
+first_run = cache(run)
+"""Only for fleets without a planted bug."""
+
+
 def test_depots_keep_their_promises_through_releases_revocations_and_kills():
-    counts = sum(map(run, range(4)), Counter())
+    counts = sum(map(first_run, range(4)), Counter())
     assert counts.keys() >= {
         *("versions", "kills", "releases", "automatic take-backs", "revocations"),
         *("orders taken during an outage", "power cuts during an outage"),
@@ -35,7 +40,7 @@ def test_depots_keep_their_promises_through_releases_revocations_and_kills():
 
 
 def test_a_seed_gives_the_same_depots_again():
-    assert run(1) == run(1)
+    assert first_run(1) == run(1)
 
 
 @pytest.mark.variations

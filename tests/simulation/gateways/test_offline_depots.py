@@ -264,7 +264,7 @@ def test_an_offline_depot_saves_most_steps_for_little_error():
 
 @pytest.mark.parametrize(
     "seed",
-    [pytest.param(n, marks=pytest.mark.slow if n < 2 else pytest.mark.soak) for n in range(24)],
+    [pytest.param(n, marks=pytest.mark.slow if n < 1 else pytest.mark.soak) for n in range(24)],
 )
 def test_the_invariants_hold_in_a_random_fleet_with_long_outages(seed):
     rng = random.Random(seed)

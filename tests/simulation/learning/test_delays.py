@@ -61,19 +61,20 @@ def test_least_squares_converges_in_any_fleet_at_any_round_trip(seed: int) -> No
 @pytest.mark.parametrize(
     "scenario",
     [
-        pytest.param(far(), id="round trip"),
+        pytest.param(far(), id="round trip", marks=pytest.mark.soak),
         pytest.param(far(gateways=2), id="gateways"),
         pytest.param(far(trip=0.04, cloud={"disk_seconds": (1, 2)}), id="stalled cloud"),
         pytest.param(
             changed(far(trip=0.04, seconds=90), vehicles={"rate_bits_per_second": (8e3, 8e3)}),
             id="slow upload",
+            marks=pytest.mark.soak,
         ),
         pytest.param(
             changed(far(gateways=1, seconds=120), vehicles={"loss": 0.05, "reordering": 0.2}),
             id="lost messages",
         ),
         pytest.param(far(sync={"max_lag": 1}), id="refused updates"),
-        pytest.param(far(sync={"pace_steps": 5}), id="pace in steps"),
+        pytest.param(far(sync={"pace_steps": 5}), id="pace in steps", marks=pytest.mark.soak),
     ],
 )
 def test_least_squares_converges_whatever_delays_it(scenario: Scenario) -> None:

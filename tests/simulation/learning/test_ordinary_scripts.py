@@ -17,6 +17,7 @@ from hetertrain_cloud.control.jobs.models import model_file
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
+from tests.support.plugins.marks import with_soak
 from tests.support.tasks.scripts import data, small_gpt, word_model
 
 pytestmark = pytest.mark.slow
@@ -145,8 +146,10 @@ def exported(task, model, directory):
     return predict
 
 
-@pytest.mark.parametrize("restarts", [False, True], ids=["steady", "restarting"])
-@pytest.mark.parametrize("script", SCORERS)
+@pytest.mark.parametrize(
+    "restarts", [pytest.param(False, marks=pytest.mark.soak), True], ids=["steady", "restarting"]
+)
+@pytest.mark.parametrize("script", with_soak(SCORERS, "image_classifier"))
 def test_one_vehicle_ends_about_where_a_plain_loop_does(script, restarts):
     reference = reference_of(script)
     plain, vehicle = plain_loop(reference), one_vehicle(reference, restarts=restarts)

@@ -76,7 +76,14 @@ def test_a_batch_that_is_overdue_takes_reports_before_their_time(tmp_path, has_g
 
 
 @pytest.mark.parametrize(
-    ("vehicles", "reports", "batch_min"), [(2, 10, 2), (3, 10, 2), (3, 10, 3), (4, 3, 3), (7, 4, 5)]
+    ("vehicles", "reports", "batch_min"),
+    [
+        (2, 10, 2),
+        pytest.param(3, 10, 2, marks=pytest.mark.soak),
+        (3, 10, 3),
+        pytest.param(4, 3, 3, marks=pytest.mark.soak),
+        (7, 4, 5),
+    ],
 )
 @pytest.mark.slow
 def test_a_fleet_that_is_all_online_never_waits_for_the_spread(

@@ -224,7 +224,11 @@ def test_the_seed_deals_the_hardware_unless_it_is_equal(run, runs):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "compared",
-    ["strategy=auto,fedadam", "job.policy=sap,fedavg", "strategy_options.proximal_mu=0,5"],
+    [
+        pytest.param("strategy=auto,fedadam", marks=pytest.mark.soak),
+        "job.policy=sap,fedavg",
+        "strategy_options.proximal_mu=0,5",
+    ],
 )
 def test_job_options_are_compared(run, compared):
     found = run(f"{SHORT} --compare {compared} --json")["comparison"]

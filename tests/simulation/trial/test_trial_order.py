@@ -82,6 +82,7 @@ def command(tmp_path, *flags):
     cli.run_try(parser.parse_args([*words.split(), *flags]))
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("later", ["check_release", "forecast", "write_report"])
 @pytest.mark.parametrize(("flags", "stream"), [((), "out"), (("--json",), "err")])

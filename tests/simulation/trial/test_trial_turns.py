@@ -134,8 +134,8 @@ def test_32_and_33_vehicles_both_withstand_a_car_with_labels_in_a_wrong_unit(uni
     assert max(errors(full)[-1], errors(turns)[-1]) < 0.3 * errors(full)[0]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, soak(2), soak(3)])
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", [1, 2, 3])
 def test_32_and_33_vehicles_agree_with_batch_norm_and_adamw(seed):
     full, turns = around_the_limit(NORMALISED, seed)
     assert full.batch_norm.fixed_at == pytest.approx(turns.batch_norm.fixed_at, rel=0.5)
@@ -195,7 +195,7 @@ def default_model():
 @pytest.mark.parametrize(
     "options",
     [
-        {"strategy": "fedavg"},
+        pytest.param({"strategy": "fedavg"}, marks=pytest.mark.soak),
         {"strategy": "fedadam"},
         {"server_rate": 0.5},
         {"fix_batch_norm": "off"},

@@ -10,7 +10,10 @@ from hetertrain_lab.trial.checks.probe import probe_task
 from hetertrain_lab.trial.data import from_table
 from hetertrain_lab.trial.process_state import importable, restored_state
 from hetertrain_lab.trial.settings import TrialSettings
+from tests.support.plugins.marks import with_soak
 from tests.support.tasks.splits import AUGMENTED, table, write_task
+
+pytestmark = pytest.mark.usefixtures("blank_plots")
 
 BY_TORCH = "[rows[part.indices] for part in random_split(rows, [0.75, 0.25])]"
 SAMPLED = "by_trip(rows)[0], train_test_split(by_trip(rows)[1], test_size=0.5)[0]"
@@ -51,6 +54,7 @@ def test_a_random_split_is_named_with_the_count_and_the_remedy(split, more, warn
     assert 'is_held_out(row["trip"])' in warning
 
 
+@pytest.mark.combinations
 @pytest.mark.slow
 @pytest.mark.parametrize("levels", [0, 12])
 @pytest.mark.parametrize("split", STAYING)
@@ -59,7 +63,7 @@ def test_a_split_by_trip_or_by_time_gets_no_warning(split, levels, warnings_of):
 
 
 @pytest.mark.variations
-@pytest.mark.parametrize("split", [*STAYING, SAMPLED])
+@pytest.mark.parametrize("split", with_soak([*STAYING, SAMPLED], *STAYING[2:]))
 def test_augmented_rows_of_such_a_split_get_no_warning(split, warnings_of):
     assert warnings_of(split, AUGMENTED) == []
 
@@ -68,5 +72,5 @@ def test_augmented_rows_of_such_a_split_get_no_warning(split, warnings_of):
 def test_a_trial_over_days_warns_of_it(tmp_path):
     task = write_task(tmp_path, BY_TORCH)
     options = {"by": "car", "days": 1, "minutes_a_day": 2, "step_seconds": 1.0, "skip_export": True}
-    result = try_task(task, table(2), **options)
+    result = try_task(task, table(2), skip_forecast=True, **options)
     assert any("is_held_out(" in each for each in result.warnings)

@@ -14,6 +14,7 @@ from hetertrain_lab.trial.checks.probe import probe_task
 from hetertrain_lab.trial.data import TrialData
 from hetertrain_lab.trial.process_state import importable, restored_state
 from hetertrain_lab.trial.settings import TrialSettings
+from tests.support.plugins.marks import with_soak
 
 CENTRES = {"a": (2, 0, 0), "b": (-1, 2, 0), "c": (-1, -2, 0), "d": (0, 0, 3)}
 ON_A_LINE = {"a": (0, 0, 0), "b": (2, 0, 0), "c": (4, 0, 0)}
@@ -121,7 +122,12 @@ HONEST = {
 
 
 @pytest.mark.variations
-@pytest.mark.parametrize("case", NUMBERED)
+@pytest.mark.parametrize(
+    "case",
+    with_soak(
+        NUMBERED, "a sorted list", "two classes change places", "no class in common", "codes from 1"
+    ),
+)
 def test_vehicles_that_number_their_classes_differently_fail_the_trial(case):
     cars, order, options = NUMBERED[case]
     assert codes_of(cars, order, **options) == ["encoder_differs"]
@@ -138,7 +144,9 @@ def test_the_labels_of_each_kind_of_cross_entropy_are_compared(loss):
 
 
 @pytest.mark.variations
-@pytest.mark.parametrize("case", HONEST)
+@pytest.mark.parametrize(
+    "case", with_soak(HONEST, "no car has the last class", "the same order everywhere")
+)
 def test_vehicles_that_only_have_different_data_pass(case):
     cars, order, options = HONEST[case]
     assert codes_of(cars, order, **options) == []

@@ -30,8 +30,11 @@ from hetertrain_lab.trial.checks.probe import probe_task
 from hetertrain_lab.trial.data import TrialData
 from hetertrain_lab.trial.process_state import importable, restored_state
 from hetertrain_lab.trial.settings import TrialSettings
+from tests.support.plugins.marks import with_soak
 from tests.support.simulation.trials import no_forecast
 from tests.support.tasks.lightning_modules import task_of
+
+pytestmark = pytest.mark.usefixtures("blank_plots")
 
 STATES = ["charging", "driving", "faulty", "parked"]
 SIGNALS, ALIKE = ["volts", "amperes"], ["amperes", "celsius"]
@@ -255,10 +258,22 @@ HARMLESS = {
     ),
     "distance to the maximum": lambda rows: rows.volts.max() - rows.volts,
 }
+FURTHER_ENCODERS = (
+    *("LabelEncoder, one-hot", "LabelEncoder, stratified", "LabelBinarizer", "TfidfVectorizer"),
+    *("codes, of a Categorical", "unique, sorted", "unique, as a list", "sorted(set, one-hot"),
+)
+FURTHER_SCALERS = (
+    *("MinMaxScaler", "StandardScaler, for some columns", "std, of each column", "std, of NumPy"),
+    "max, of a tensor",
+)
+FURTHER_HARMLESS = (
+    *("alike extremes", "fixed categories", "unused column by hand", "the first trips"),
+    *("outliers by a scaler", "integers, trip by trip", "shares of the classes", "each window"),
+)
 
 
 @pytest.mark.variations
-@pytest.mark.parametrize("name", ENCODERS)
+@pytest.mark.parametrize("name", with_soak(ENCODERS, *FURTHER_ENCODERS))
 def test_an_encoder_with_other_classes_on_each_vehicle_is_an_error(name):
     (finding,) = findings_of(task_with(ENCODERS[name]))
     assert (finding.code, finding.severity) == ("encoder_differs", "error")
@@ -281,7 +296,7 @@ def test_codes_that_only_tell_a_batchs_groups_apart_are_not_named():
 
 
 @pytest.mark.variations
-@pytest.mark.parametrize("name", SCALERS)
+@pytest.mark.parametrize("name", with_soak(SCALERS, *FURTHER_SCALERS))
 def test_a_scaler_with_other_statistics_on_each_vehicle_is_named(name):
     (finding,) = findings_of(task_with(SCALERS[name]))
     warning = str(finding)
@@ -291,7 +306,7 @@ def test_a_scaler_with_other_statistics_on_each_vehicle_is_named(name):
 
 
 @pytest.mark.variations
-@pytest.mark.parametrize("name", HARMLESS)
+@pytest.mark.parametrize("name", with_soak(HARMLESS, *FURTHER_HARMLESS))
 def test_a_fit_that_agrees_or_does_not_feed_the_model_is_not_named(name):
     assert warnings_of(task_with(HARMLESS[name])) == ()
 

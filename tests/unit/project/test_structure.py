@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -95,7 +96,7 @@ def test_every_file_and_heading_that_a_page_names_exists(page: Path) -> None:
         assert not heading or heading in _headings(file), target
     listed = re.findall(r"as\s`(\S+)`:\n\n```python", text)  # The reader saves these.
     for name in set(re.findall(r"`([\w./-]+\.py)`", text)).difference(listed):
-        assert any((ROOT / name).exists() or [*folder.rglob(name)] for folder in FOLDERS), name
+        assert (ROOT / name).exists() or any(m.endswith(f"/{name}") for m in _modules()), name
 
 
 def test_documented_settings_are_valid() -> None:
@@ -112,6 +113,11 @@ def test_documented_settings_are_valid() -> None:
             # What `job create --task` adds to a file.
             added = {"task": "a:Task", "evaluate_on_nodes": "privacy" not in table}
             JobSpecification.model_validate_json(json.dumps(added | table))
+
+
+@cache
+def _modules() -> list[str]:
+    return [path.as_posix() for folder in FOLDERS for path in folder.rglob("*.py")]
 
 
 def _headings(page: Path) -> set[str]:

@@ -61,6 +61,9 @@ def test_no_path_is_built_by_hand():
     for path in ROOT.glob("*/hetertrain*/**/*.py"):
         parts = path.relative_to(ROOT).parts  # The checkout itself may have any name.
         is_client = "console" in parts or path.match("operator/*command*.py")
-        lines = built_by_hand(path.read_text(), is_client=is_client)
+        source = path.read_text()
+        if not (is_client or any(f"/{each}" in source for each in COLLECTIONS)):
+            continue  # Parsing all modules would take seconds.
+        lines = built_by_hand(source, is_client=is_client)
         found += [f"{path.relative_to(ROOT)}:{line}" for line in sorted(lines)]
     assert found == []

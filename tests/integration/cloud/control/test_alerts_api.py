@@ -119,6 +119,7 @@ def test_a_rollback_that_failed_is_an_alert_until_the_job_has_another_order(benc
     assert "rollback_failed" not in codes(bench)
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 def test_ten_thousand_nodes_are_counted_and_a_few_named(bench: Bench) -> None:
     client = bench.client()

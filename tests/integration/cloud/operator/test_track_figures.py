@@ -33,12 +33,26 @@ def options(folder: Path, *, once: bool = False) -> Namespace:
     return Namespace(job="job", to="tensorboard", at=str(folder), once=once, experiment=None)
 
 
+@pytest.fixture(scope="module")
+def empty_store(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """MLflow's database after its migrations, which cost more than a test."""
+    folder = tmp_path_factory.mktemp("mlflow")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+        import mlflow
+
+        patch.chdir(folder)
+        mlflow.MlflowClient(f"sqlite:///{folder}/mlflow.db")
+    return folder / "mlflow.db"
+
+
 @pytest.fixture
-def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+def store(empty_store: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     import mlflow
 
     monkeypatch.chdir(tmp_path)
+    empty_store.copy_into(tmp_path)
     return mlflow.MlflowClient(f"sqlite:///{tmp_path}/mlflow.db")
 
 

@@ -69,6 +69,7 @@ def excluded(path, vehicles, size, rounds, spoils, random):
     return batches.excluded.keys()
 
 
+@pytest.mark.combinations
 @pytest.mark.parametrize(("vehicles", "size"), [(6, 2), (12, 4), (100, 20), (1000, 100)])
 @pytest.mark.parametrize("count", [1, 2, 5])
 @pytest.mark.slow

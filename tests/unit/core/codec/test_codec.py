@@ -138,6 +138,7 @@ def test_gaps_of_every_length_survive(size: int) -> None:
     np.testing.assert_allclose(codec.encode(delta, 60).decoded.dense(), delta, rtol=1e-6)
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("size", [1, 2, 255, 1000, 1001])
 @pytest.mark.parametrize("largest", [1, 7, 8, 127, 128, LEVEL_MAX])

@@ -73,6 +73,7 @@ def refused(name, cars, seeds, factor=lambda _: 1.0, broken=0, groups=0) -> floa
     return float(np.mean([is_refused(name, cars, seed, factor, broken, groups) for seed in seeds]))
 
 
+@pytest.mark.combinations
 @pytest.mark.slow
 @pytest.mark.parametrize("name", HEADLINES)
 @pytest.mark.parametrize(

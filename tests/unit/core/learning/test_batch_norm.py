@@ -130,6 +130,7 @@ def test_weights_that_change_quickly_at_first_are_no_difference():
     assert not is_fixed(cloud.model.integers)
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("cars", [2, 3, 4, 100])
 @pytest.mark.parametrize("are_unlike", [False, True])
@@ -197,6 +198,7 @@ def order_of(arrival, cars, faulty, rng):
     return backlog + rng.choice(cars, 300, p=rates / rates.sum()).tolist()
 
 
+@pytest.mark.combinations
 @pytest.mark.parametrize(
     ("mode", "seed"),
     [

@@ -61,6 +61,7 @@ RANKS = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("rank", RANKS)
 def test_tied_scores_on_an_example_of_zeros_cause_no_refusal(exported, rank):
     assert exported(Best(RANKS[rank]), torch.zeros(2, 3, 32, 32))[1] == ""

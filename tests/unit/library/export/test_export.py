@@ -79,7 +79,11 @@ SEQUENCES = ("gru", "lstm", "attention")
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(n, marks=pytest.mark.soak) if n in SEQUENCES else n for n in MODELS]
+    "name",
+    [
+        pytest.param(n, marks=pytest.mark.soak) if n in (*SEQUENCES, "logarithm") else n
+        for n in MODELS
+    ],
 )
 def test_one_row_of_zeros_gives_a_file_for_any_batch(name: str, tmp_path: Path) -> None:
     model, x = MODELS[name](), torch.rand(7, 3, 4)

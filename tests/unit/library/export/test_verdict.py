@@ -99,6 +99,7 @@ SAME = {
 }
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("inputs", [X, None], ids=["example", "no example"])
 @pytest.mark.parametrize("case", SAME)

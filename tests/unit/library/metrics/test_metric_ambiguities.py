@@ -229,6 +229,7 @@ def mean_ap(found, true):
     )
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("convert", CONVENTIONS.values(), ids=CONVENTIONS)
 @pytest.mark.parametrize("side", [0, 1])

@@ -92,6 +92,7 @@ def assert_all_learn(model, signals):
             assert len(each.unique(dim=0)) == len(each), name
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("kind", LAYERS)
@@ -111,6 +112,7 @@ def test_old_inputs_give_the_old_outputs_and_the_new_parts_learn(kind, change, f
     assert_all_learn(new, now["signals"])
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("is_named", [False, True], ids=["never named", "named now"])
 @pytest.mark.parametrize("kind", LAYERS)

@@ -58,6 +58,7 @@ def curve(task):
     return found
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("method", ["update", "__call__"])
 @pytest.mark.parametrize("use", ["in the model", "also for training", "in the task"])

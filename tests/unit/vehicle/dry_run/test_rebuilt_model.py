@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from hetertrain import LightningTask, Task
 from hetertrain_vehicle.dry_run.inspection import rebuilt
+from tests.support.plugins.marks import with_soak
 from tests.support.tasks.dry_runs import dry_run
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -90,6 +91,7 @@ def scaling_in_place(_self, batch, *_):
     return batch
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("change", [scaling, scaling_in_place])
 @pytest.mark.parametrize(
@@ -250,7 +252,9 @@ KEPT = {
 
 
 @pytest.mark.variations
-@pytest.mark.parametrize("case", KEPT)
+@pytest.mark.parametrize(
+    "case", with_soak(KEPT, "a series", "an ensemble", "a NumPy number", "a dict")
+)
 def test_a_threshold_from_an_epoch_s_end_is_named_with_both_figures(warned, case):
     (text,) = warned(Alarm, **KEPT[case])
     assert text.startswith(f"{OTHER_MODEL}alarms is ")

@@ -19,7 +19,7 @@ from tests.support.tasks.dry_runs import dry_run, findings_of
 from tests.support.tasks.exported.detectors import Listed
 from tests.support.tasks.exported.own_exports import Wrapped, quantise, write_graph
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.usefixtures("blank_plots")]
 
 X = 2 * torch.rand(600, 3, 8, 8, generator=torch.Generator().manual_seed(1)) - 1
 Y = X.argmax(1)

@@ -147,8 +147,8 @@ def test_a_bad_batch_leaves_the_model_exactly_as_if_it_were_not_there(task, faul
     [
         (8, {"shuffle": True}),
         (256, {"shuffle": True}),
-        (256, {}),
-        (1000, {}),
+        pytest.param(256, {}, marks=pytest.mark.soak),
+        pytest.param(1000, {}, marks=pytest.mark.soak),
         (256, {"shuffle": True, "num_workers": 1, "persistent_workers": True}),
     ],
 )

@@ -138,6 +138,7 @@ def restart(trainer, folder):
     return start(type(trainer.task), folder)
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("event", [synchronise, reload, evaluate, restart])
 @pytest.mark.parametrize("kind", KINDS)
@@ -163,6 +164,7 @@ def test_a_schedule_that_has_run_out_restarts_when_training_resumes(
     assert [trainer.step(), trainer.step()] == pytest.approx([rate, rate / 2])
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("event", [synchronise, reload, evaluate, restart])
 @pytest.mark.parametrize("kind", KINDS)
@@ -178,6 +180,7 @@ def test_a_long_turn_advances_a_schedule_as_far_as_a_short_one(kind, event, tmp_
     assert (trainer.task.seen, trainer.task.step.total) == (plain_loop(task, 4), 3)
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("replayed", [0, 100])
 @pytest.mark.parametrize("kind", KINDS)
@@ -284,6 +287,7 @@ def test_a_copy_of_a_scheduler_does_not_step_the_original():
     assert scheduler.last_epoch == 1
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("with_optimizer", [False, True])
 @pytest.mark.parametrize("kind", ["warm-up", "one cycle", "cosine", "sequential", "plateau"])

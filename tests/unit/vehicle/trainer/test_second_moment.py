@@ -114,6 +114,7 @@ def assert_near(found, expected, tolerance=1e-4):
     torch.testing.assert_close(found, expected, rtol=tolerance, atol=tolerance)
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("kind", [Adam, AdamW])
 @pytest.mark.parametrize(

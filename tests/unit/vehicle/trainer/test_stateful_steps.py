@@ -183,6 +183,7 @@ def test_a_hidden_state_in_the_task_does_not_keep_its_nan(task, place):
     assert_same(trained(task(data_with([place], FAULTS[0])), 6), trained(task(GOOD), 6))
 
 
+@pytest.mark.combinations
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize(("count", "every"), [(32, 20), (64, 3)])

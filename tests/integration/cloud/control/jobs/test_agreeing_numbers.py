@@ -150,6 +150,7 @@ def test_the_split_shows_vehicles_that_work_on_another_job_than_their_assigned_o
     assert [(row["Assigned"], row["Online"]) for row in split] == [(2, 3), (2, 1)]
 
 
+@pytest.mark.combinations
 @pytest.mark.slow
 @pytest.mark.parametrize(("direction", "sign"), [("max", 1), ("min", -1)])
 @pytest.mark.parametrize(("later", "best"), [((0.7,), 3), ((0.8, 0.7), 3), ((0.7, 0.8), 4)])

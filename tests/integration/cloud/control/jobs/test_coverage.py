@@ -85,6 +85,7 @@ def fleet(bench):
     return Fleet(bench)
 
 
+@pytest.mark.combinations
 def test_stop_when_waits_for_starting_and_failed_vehicles_until_they_recover(any_bench):
     fleet = Fleet(any_bench)
     assert fleet.is_blocked, "nobody has been counted yet"
@@ -151,6 +152,7 @@ def refusal(needs=(), task="a:B", **settings):
     return DECLINES | {"refused_jobs": {"fleet": why}, "refusals": {"fleet": refusal_in(why)}}
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 def test_the_jobs_own_needs_exempt_vehicles_even_after_a_failure(fleet, printed):
     fleet.hear(TRAINS, FAILS, {})
@@ -165,6 +167,7 @@ def test_the_jobs_own_needs_exempt_vehicles_even_after_a_failure(fleet, printed)
     assert fleet.is_blocked
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 def test_owners_choices_block_only_a_job_that_few_vehicles_take(fleet, monkeypatch):
     monkeypatch.setattr(assignment, "find_spec", lambda _: None)
@@ -178,6 +181,7 @@ def test_owners_choices_block_only_a_job_that_few_vehicles_take(fleet, monkeypat
     assert not alerts(fleet.bench)
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 def test_a_single_failure_after_an_update_clears_without_a_turn(fleet):
     rests = {"doing": "standby"}
@@ -191,6 +195,7 @@ def test_a_single_failure_after_an_update_clears_without_a_turn(fleet):
     assert fleet.hear(rests, rests, rests)["coverage"]["failed"] == 2
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize(("labels", "warns"), [({}, True), ({"kind": "van"}, False)])
 def test_a_release_warns_of_the_excluded_vehicles_that_it_reaches(fleet, labels, warns):
@@ -215,6 +220,7 @@ def test_causes_are_grouped_and_bounded():
     assert [(each.vehicles, len(each.nodes)) for each in causes] == [(99, 3), (1, 1), (1, 1)]
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 def test_alerts_outlive_the_job_and_a_restart_until_the_vehicles_are_excluded(fleet, printed):
     fleet.hear(TRAINS, FAILS, DECLINES)
@@ -247,6 +253,7 @@ def test_a_release_is_not_refused_because_most_vehicles_decline_to_train(fleet):
     assert any("1 of 3 eligible vehicles; 2 declined" in each for each in made["warnings"])
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 def test_a_release_carries_its_coverage_and_keeps_the_alerts_until_it_is_replaced(fleet, printed):
     fleet.hear(TRAINS, FAILS, DECLINES)

@@ -231,6 +231,7 @@ def test_a_depot_with_a_cut_list_gets_all_orders_and_only_its_vehicles_confirm(s
     assert site.show(1)["is_rollback_confirmed"]
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 @pytest.mark.usefixtures("short_lists")
 @pytest.mark.parametrize("kept", [slice(0, 1), slice(1, 2)])
@@ -256,6 +257,7 @@ def test_a_release_that_came_and_went_during_an_outage_concerns_no_depot(site):
     assert (site.show(1)["unconfirmed_by"], ALERT in site.alerts()) == ([], False)
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 @pytest.mark.parametrize("action", ["revoke", "decommission"])
 def test_a_revocation_is_heard_only_once_the_depot_has_installed_it(site, action):
@@ -340,6 +342,7 @@ def test_a_wrong_clock_is_named_until_it_is_set(site, hours, words):
     assert ALERT not in site.alerts()
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 @pytest.mark.parametrize(("hours", "words"), [(3, "3 hours ahead"), (-3, "3 hours behind")])
 def test_an_older_depots_wrong_clock_is_named_within_three_minutes(site, hours, words):

@@ -210,6 +210,7 @@ def test_a_revoked_node_has_no_rights_and_its_certificates_are_on_the_list(bench
     assert again["state"] == "active"
 
 
+@pytest.mark.combinations
 @pytest.mark.parametrize("order", ["revoke", "decommission"])
 def test_a_node_comes_back_only_with_a_new_token_and_keeps_its_labels(
     any_bench: Bench, order: str
@@ -262,6 +263,7 @@ def test_a_stolen_key_gets_no_rights_back_with_its_nodes_name(bench: Bench) -> N
     assert client.post("/api/v1/enrolments", json=body).status_code == 200
 
 
+@pytest.mark.combinations
 @pytest.mark.parametrize("orders", [["decommission"], ["revoke", "decommission"]])
 def test_no_other_key_gets_the_name_of_a_node_that_left_while_its_old_one_is_valid(
     any_bench: Bench, orders: list[str]
@@ -333,7 +335,17 @@ def test_a_vehicle_may_speak_in_its_own_name_and_hear_its_jobs_only() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("hours_off", [-14 * 24, -72, -1, 1, 72, 14 * 24])
+@pytest.mark.parametrize(
+    "hours_off",
+    [
+        -14 * 24,
+        pytest.param(-72, marks=pytest.mark.soak),
+        pytest.param(-1, marks=pytest.mark.soak),
+        pytest.param(1, marks=pytest.mark.soak),
+        pytest.param(72, marks=pytest.mark.soak),
+        14 * 24,
+    ],
+)
 def test_all_that_a_depot_checks_is_valid_by_its_wrong_clock_through_renewals(
     bench: Bench, hours_off: int
 ) -> None:

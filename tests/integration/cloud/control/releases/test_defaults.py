@@ -90,6 +90,7 @@ def test_chosen_terms_are_inherited_until_one_release_turns_them_off(release):
     assert terms(release("", mae)) == (DEFAULT, 20, [1.0], 1)
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 @pytest.mark.parametrize("watch", ["none", ""])
 def test_the_api_turns_the_rule_off_only_if_asked(release, client, watch):
@@ -135,6 +136,7 @@ def roll_back(run, name):
     assert run(f"release rollback {name} worse").code == 0
 
 
+@pytest.mark.combinations
 @pytest.mark.slow
 @pytest.mark.parametrize(("flags", "watch"), [("", DEFAULT), (f"--watch '{OWN}'", OWN)])
 @pytest.mark.parametrize("has_returned", [False, True])
@@ -195,6 +197,7 @@ def test_an_unknown_direction_is_refused_with_the_remedy(release, run, client):
     assert release()["watch"].startswith("wobble <=")
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 @pytest.mark.parametrize("flags", ["", "--share 100%"])
 def test_a_shadow_and_its_promotion_get_the_defaults(bench, client, release, run, flags):

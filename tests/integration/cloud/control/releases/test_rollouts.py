@@ -22,6 +22,7 @@ def cloud(bench):
     return Cloud(bench, 5)
 
 
+@pytest.mark.combinations
 def test_verdicts_outlast_last_wills_and_restarts(any_bench):
     cloud = Cloud(any_bench, 5)
     cloud.release()
@@ -36,6 +37,7 @@ def test_verdicts_outlast_last_wills_and_restarts(any_bench):
     assert own["name"] == "slope-1"
 
 
+@pytest.mark.combinations
 def test_the_database_counts_how_far_a_release_has_come(any_bench):
     cloud = Cloud(any_bench, 5)
     enrol(any_bench, cloud.client, ["bus"], labels={"region": "south"})
@@ -53,6 +55,7 @@ def test_the_database_counts_how_far_a_release_has_come(any_bench):
     assert (own["name"], own["state"]) == ("slope-1", "in_use")
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 def test_verdicts_count_after_completion(cloud):
     for number in (1, 2):
@@ -65,6 +68,7 @@ def test_verdicts_count_after_completion(cloud):
     assert "2 of 5 vehicles failed its rule" in cloud.alerts()["release_taken_back"]
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 def test_a_complete_successor_ends_the_alert_of_a_take_back(cloud):
     cloud.release()
@@ -158,6 +162,7 @@ def test_a_restored_cloud_learns_what_it_has_forgotten(cloud):
     assert cloud.show(1)["state"] == "taken_back"
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 def test_verdicts_and_files_of_old_releases_are_bounded(cloud):
     for number in range(1, KEPT + 4):

@@ -58,6 +58,7 @@ def fleet(bench, client, run):
     return made
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 def test_a_first_release_completes_but_is_shown_as_unchecked(fleet, run):
     assert "10 of its 10 vehicles reported no mae under an earlier release" in fleet.said
@@ -68,6 +69,7 @@ def test_a_first_release_completes_but_is_shown_as_unchecked(fleet, run):
     assert "unchecked" not in run(f"release create fleet {RULE}").err
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 def test_unchecked_vehicles_neither_end_a_stage_nor_outvote_failures(fleet, run):
     run(f"release create fleet {RULE}")
@@ -120,6 +122,7 @@ def test_the_commands_and_the_card_show_a_canarys_comparison(fleet, run, tmp_pat
     assert "| As a canary | mae ratio 0.900" in (tmp_path / "fleet-2.md").read_text()
 
 
+@pytest.mark.combinations
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "refusal", "finding"),
@@ -142,6 +145,7 @@ def test_a_bad_shadow_is_promoted_only_if_that_is_accepted(
     assert "car-" not in json.dumps(card["records"]["accepted"])
 
 
+@pytest.mark.combinations
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "active", "is_refused"),
@@ -161,6 +165,7 @@ def test_a_shadow_is_refused_for_a_group_only_if_that_is_clear(
     assert ("shadow_worse: the shadow fleet-2 is worse where region=south" in ran.err) == is_refused
 
 
+@pytest.mark.combinations
 @pytest.mark.slow
 @pytest.mark.parametrize(("value", "is_refused"), [(None, True), (1.0, False)])
 def test_a_worse_version_may_be_a_shadow_and_is_promoted_once_vehicles_find_it_good(
@@ -178,6 +183,7 @@ def test_a_worse_version_may_be_a_shadow_and_is_promoted_once_vehicles_find_it_g
     assert (ran.code, "--accept version_worse" in ran.err) == (11 * is_refused, is_refused)
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 def test_a_shadow_that_is_taken_back_leaves_the_active_release_alone(fleet, run):
     run(f"release create fleet --shadow {RULE}")
@@ -196,6 +202,7 @@ def test_a_shadow_needs_a_release_to_run_beside(client):
     assert code(client.post(PATH, json={"job": "fleet", "shadow": True})) == "nothing_to_shadow"
 
 
+@pytest.mark.variations
 @pytest.mark.slow
 def test_a_promotion_needs_its_own_signature_and_its_own_approval(fleet):
     client, other, path = fleet.client, fleet.bench.client("releaser"), f"{PATH}/fleet-2"

@@ -42,6 +42,7 @@ WRITERS = {
 }
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("times", [STEADY, VARIABLE], ids=["steady", "variable"])
 @pytest.mark.parametrize("kind", WRITERS)

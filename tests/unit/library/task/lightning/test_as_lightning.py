@@ -14,6 +14,7 @@ from torchmetrics import MeanAbsoluteError, MeanSquaredError, MetricCollection, 
 
 from hetertrain._task.lightning.refusals import REFUSED_HOOKS
 from hetertrain_core.base.errors import TaskError
+from tests.support.plugins.marks import with_soak
 from tests.support.tasks.dry_runs import dry_run
 from tests.support.tasks.lightning_modules import (
     EPOCH,
@@ -183,9 +184,16 @@ def test_weights_and_metrics_equal_those_of_lightning(name):
     assert trainer.measure() == pytest.approx(metrics)
 
 
+DRY = {
+    *("metrics at the end", "old package", "plateau of training", "hook reads validation"),
+    *("setup", "frozen block", "batch norm", "bfloat16", "data module", "several loaders"),
+}
+"""The cases that CI also takes through the dry run."""
+
+
 @pytest.mark.variations
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", with_soak(CASES, *CASES.keys() - DRY))
 def test_the_dry_run_warns_of_a_release_only_if_a_hook_scales_the_inputs(name, tmp_path, capsys):
     case = CASES[name] | {"options": {"max_epochs": 3} | CASES[name].get("options", {})}
     members = {"headline_metric": None, "inputs": lambda _: torch.zeros(2, 3)}

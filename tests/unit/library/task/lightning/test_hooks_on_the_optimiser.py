@@ -142,6 +142,7 @@ def with_bad_batches(task, _folder):
     return trainer
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.filterwarnings("ignore:Detected call of")
 @pytest.mark.parametrize(
@@ -248,6 +249,7 @@ def test_code_that_replaces_the_optimiser_or_a_scheduler_is_refused_before_any_s
         trained(on_train_epoch_end=hook, switch=new_optimiser)
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("name", ["on_train_start", "on_train_epoch_start", "on_validation_end"])
 @pytest.mark.parametrize(
