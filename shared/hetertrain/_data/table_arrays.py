@@ -15,7 +15,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from hetertrain._data.csv_file.cells import Mark
 from hetertrain._data.csv_file.column import CodedCells, CsvColumn, Floats, Positions
-from hetertrain._data.csv_file.survey import Choice, ColumnSurvey
+from hetertrain._data.csv_file.survey import Choice
 from hetertrain._data.logs.split import falls_in_share, standard_key
 from hetertrain._data.notations import is_frequent, notation_fault
 from hetertrain._data.parquet_file import (
@@ -26,7 +26,7 @@ from hetertrain._data.parquet_file import (
 )
 from hetertrain._data.recent_files import RecentFiles
 from hetertrain._data.skipped import Skipped, report
-from hetertrain._data.tables import Columns, Row, check_options, read_survey
+from hetertrain._data.tables import Row, check_options, read_survey
 from hetertrain_core.base.errors import TableError
 
 KEPT_BYTES_MAX = 256 << 20
@@ -78,7 +78,7 @@ def read_columns(
     """
     check_options(path := Path(path), decimal, header_line, trailing_separator, summaries)
     options = (decimal, header_line, trailing_separator, summaries)
-    source = _recent.get(path, options, partial(_read, path, *options))
+    source = _recent.get(path, options, partial(_Source, path, *options))
     report(Skipped(str(path), source.num_skipped))
     return Table(source, source.rows)
 
@@ -92,7 +92,7 @@ def iter_data_columns(path: Path, names: Sequence[str] | None) -> Iterator[tuple
     Raises:
         TableError: as ``read_columns``.
     """
-    source = _read(path, None, None, False, None, is_data_only=True)
+    source = _Source(path, None, None, False, None, is_data_only=True)
     report(Skipped(str(path), source.num_skipped))
     table, wanted = Table(source, source.rows), dict[int, list[str]]()
     for name in (names or table.names) if len(table) else ():
@@ -290,26 +290,29 @@ class _Source:
 
     def __init__(
         self,
-        columns: Columns,
-        survey: ColumnSurvey,
+        path: Path,
+        decimal: Mark | None,
+        header_line: int | None,
+        trailing_separator: bool,
         summaries: Choice,
         *,
-        as_decimals: bool = False,
+        is_data_only: bool = False,
     ) -> None:
-        self._as_decimals = as_decimals
+        columns, survey = read_survey(
+            path, decimal, header_line, trailing_separator, is_data_only=is_data_only
+        )
+        self._as_decimals = is_data_only
         self.columns, self.lines, self._cells = columns, survey.lines, survey.columns
         left_out = survey.summary_rows(columns.path, summaries)
         self.rows = np.delete(np.arange(len(self.lines)), list(left_out)) if left_out else None
         """The positions of the data rows, or None for all."""
         self.num_skipped = survey.num_skipped + len(left_out)
         self._numbers: dict[int, Floats] = {}
-        self._labels: dict[int, CodedCells] = {}
         self._splits: dict[tuple[int, float], NDArray[np.bool_]] = {}
 
     def drop(self, index: int) -> None:
         """Free a column's memory. Only a source that is not shared may do so."""
         self._cells[index] = CsvColumn(None)
-        self._labels.pop(index, None)
         self._numbers.pop(index, None)
 
     def size_bytes(self) -> int:
@@ -349,12 +352,6 @@ class _Source:
 
     def coded(self, index: int) -> CodedCells:
         """Return a column's cells as text."""
-        coded = self._labels.get(index) or self._coded(index)
-        if coded.size_bytes <= 8 * len(self.lines):  # ``size_bytes`` allows for no more.
-            self._labels[index] = coded
-        return coded
-
-    def _coded(self, index: int) -> CodedCells:
         if isinstance(column := self._cells[index], StoredNumbers):
             stored = column.stored.combine_chunks()
             if stored.type == "halffloat":  # pyarrow 25 cannot encode these.
@@ -392,19 +389,6 @@ def _text(cell: object) -> str:
     if isinstance(cell, float):
         return str(int(cell)) if cell.is_integer() else str(cell)
     return "" if cell is None else str(cell)
-
-
-def _read(
-    path: Path,
-    decimal: Mark | None,
-    header_line: int | None,
-    trailing_separator: bool,
-    summaries: Choice,
-    *,
-    is_data_only: bool = False,
-) -> _Source:
-    table = read_survey(path, decimal, header_line, trailing_separator, is_data_only=is_data_only)
-    return _Source(*table, summaries, as_decimals=is_data_only)
 
 
 _recent = RecentFiles(KEPT_BYTES_MAX, _Source.size_bytes)

@@ -70,6 +70,11 @@ class CodedCells:
         results: NDArray[Any] = np.fromiter(map(function, self.distinct), dtype, len(self.distinct))
         return np.asarray(results[self.codes])
 
+    def counted(self, places: Any = slice(None)) -> dict[str, int]:
+        """Return the cells in some or all places, each with its number of places."""
+        codes, counts = np.unique_counts(self.codes[places])
+        return {self.distinct[c]: n for c, n in zip(codes.tolist(), counts.tolist(), strict=True)}
+
     @property
     def size_bytes(self) -> int:
         """About the memory that it takes."""

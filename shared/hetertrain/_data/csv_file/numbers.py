@@ -6,7 +6,7 @@ because a program that writes decimals gives neither: whole numbers beside a tra
 """
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from hetertrain._data.csv_file.cells import AMBIGUOUS_NUMBER, COMMA_NUMBER, Mark, with_decimal_point
 
@@ -91,12 +91,6 @@ def number_in_column(text: str, mark: Mark | None) -> float:
 def marks_shown(columns: Sequence[str]) -> set[Mark]:
     """Return the decimal marks that a cell proves. Each column has a line for each cell."""
     return {m for m in _OTHER if any(m in text and _DECIMALS[m].search(text) for text in columns)}
-
-
-def decimal_mark(numbers: Iterable[str]) -> Mark | None:
-    """Return the decimal mark that these cells show, or None if they show none or both."""
-    marks = marks_shown(["\n".join(numbers)])
-    return marks.pop() if len(marks) == 1 else None
 
 
 def mark_of(column: str, of_table: set[Mark], separator: str) -> Mark | None:

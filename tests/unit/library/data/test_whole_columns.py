@@ -101,6 +101,12 @@ def test_times_that_change_their_format_are_not_skipped(tmp_path, later):
     assert error.value.is_ambiguous
 
 
+def test_trips_whose_numbers_have_thousands_stay_apart(tmp_path):
+    rows = (f'{n},"1,74{n // 10}",{n}.5' for n in range(20))
+    log = read_log(write(tmp_path / "a.csv", "time [s],trip_id,x", rows), ["x"])
+    assert list(log.sources) == ["1740", "1741"]
+
+
 def by_text(key):
     """Return the side that every release has given to a key in its usual spelling."""
     return int.from_bytes(hashlib.sha256(key.encode()).digest()[:8]) < 0.2 * 2**64

@@ -14,9 +14,9 @@ import numpy as np
 
 from hetertrain._data.csv_file import CsvFile
 from hetertrain._data.csv_file.cells import is_blank, split_quantity
-from hetertrain._data.csv_file.column import CodedCells, NumberColumn, arrow, column_of
+from hetertrain._data.csv_file.column import NumberColumn, arrow, column_of
 from hetertrain._data.csv_file.content import FileText, read_content
-from hetertrain._data.csv_file.numbers import POINTED, AmbiguousNumberError, mark_of, marks_shown
+from hetertrain._data.csv_file.numbers import AmbiguousNumberError, marks_shown
 from hetertrain._data.csv_file.sections import join_sections
 from hetertrain._data.csv_file.survey import ColumnSurvey
 from hetertrain._data.logs.log import BYTES_MAX, Log, SignalSelection, check_size
@@ -24,7 +24,6 @@ from hetertrain._data.logs.tabular.dates import with_leading_zeros
 from hetertrain._data.logs.tabular.table_columns import (
     Column,
     NumericColumn,
-    Texts,
     from_arrow,
     number_in,
 )
@@ -36,7 +35,6 @@ from hetertrain_core.protocol.signals.units import is_unit
 
 _RECORDING = re.compile(r"\d{8}-.*\.csv\.gz")
 _ISO = re.compile(r"\d{4}-\d\d-\d\d[T ][\d:.]+(Z|[+-][\d:]+)?")
-_SUFFIX = re.compile(r"(?<=\d) ?[^\W\deE].*")
 
 
 def read(path: Path, selection: SignalSelection) -> Log:
@@ -98,13 +96,13 @@ class _Table:
             rows = np.delete(np.arange(len(survey.lines)), list(left_out))
             survey.columns[index] = column_of(survey.columns[index].stored.take(rows))
             survey.evidence[index] = survey.columns[index].evidence()
-        thousands = self._with_points_for_thousands(survey, needed)
-        columns = {index: self._column(survey, index, index in thousands) for index in needed}
+        self.head.marks = marks_shown(survey.evidence)
+        columns = {index: self._column(survey, index) for index in needed}
         num_skipped += survey.num_skipped + len(left_out)
         del survey  # The cells' text is no longer needed.
         return self._layout.log(columns, self._numeric, num_skipped)
 
-    def _column(self, survey: ColumnSurvey, index: int, has_thousands: bool) -> Column:
+    def _column(self, survey: ColumnSurvey, index: int) -> Column:
         """Return a column as times or numbers if all cells are plainly such, or else as text."""
         column, layout, sample = survey.columns[index], self._layout, self._sample[index]
         may_convert = index not in layout.labels()
@@ -114,41 +112,16 @@ class _Table:
                 if not with_leading_zeros(sample) and not column.stored.null_count:
                     return from_arrow(column.stored.cast(pa.timestamp("ns", iso[1] and "UTC")))
         if may_convert and isinstance(column, NumberColumn):
-            mark = "," if index in survey.rewritten else survey.marks[index]
+            mark = survey.marks[index] and (
+                "," if index in survey.rewritten else survey.marks[index]
+            )
             rows, others = column.others()
             is_plain = column.point == mark or not column.has(column.point)
             if is_plain and all(map(is_blank, others.distinct)):
                 is_empty = np.zeros(len(column), bool)
                 is_empty[rows] = others.map(lambda cell: number_in(cell) is None, bool)
                 return NumericColumn(column.plain, is_empty if is_empty.any() else None)
-        coded = CodedCells.of_arrow(survey.texts(index))
-        if not has_thousands:
-            return Texts(coded.distinct, coded.codes)
-        plain = [c.replace(".", "") if POINTED.match(c.strip()) else c for c in coded.distinct]
-        return Texts(plain, coded.codes)
-
-    def _with_points_for_thousands(self, survey: ColumnSurvey, needed: list[int]) -> set[int]:
-        """Return the columns whose points separate thousands, also before a unit.
-
-        Raises:
-            LogError: a column's ``1.250`` can be read in two ways.
-        """
-        numeric = set() if self._decimal else self._numeric.intersection(needed)
-        written = {index: _SUFFIX.sub("", survey.evidence[index]) for index in sorted(numeric)}
-        heads = [_SUFFIX.sub("", "\n".join(cells)) for cells in self._sample]
-        shown, found = marks_shown([*written.values(), *heads]), set()
-        for index, text in written.items():
-            mark = mark_of(text, shown, self._file.separator)
-            # ``TableValues`` judges the commas that are still in the cells.
-            if mark is None and (index in survey.rewritten or "." in text):
-                raise self.head.refusal(
-                    f"a {'point' if '.' in text else 'comma'} in {self.head.names[index]!r} may "
-                    "separate decimals or thousands: pass decimal='.' if 1,234 is over a thousand, "
-                    "or pass decimal=',' if 1.234 is"
-                )
-            if mark == "," and "." in text and index not in survey.rewritten:
-                found.add(index)
-        return found
+        return column.coded()
 
 
 def _is_number(cell: str) -> bool:

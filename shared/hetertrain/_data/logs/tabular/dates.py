@@ -76,6 +76,16 @@ def parse_moment(text: str, pattern: str = "") -> Moment | None:
     return _with_clock(date, clock)
 
 
+def cell_seconds(cell: str, *, with_date: bool = False) -> float:
+    """Return a cell's finite number, or its time of day in seconds, or else NaN."""
+    if ":" in cell and (moment := parse_moment(cell)):
+        days = (day for day in moment.days if with_date and not math.isnan(day))
+        return moment.seconds + next(days, 0)
+    with suppress(ValueError):
+        return value if math.isfinite(value := float(cell.replace(",", "."))) else math.nan
+    return math.nan
+
+
 def are_dotted_clocks(cells: list[str]) -> bool:
     """Tell times such as ``14.05.09`` from dates: their last part runs past any month's days."""
     matches = list(takewhile(bool, map(_DOTTED_CLOCK.fullmatch, cells)))

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain._data.csv_file.cells import MISSING, Mark
+from hetertrain._data.csv_file.column import CodedCells
 from hetertrain._data.csv_file.numbers import AmbiguousNumberError, parse_number
 from hetertrain._data.logs.log import Samples
 
@@ -29,7 +30,7 @@ class NumericColumn:
     lacks_zone: bool = False
     """Whether it has dates without a time zone."""
 
-    def at(self, rows: NDArray[np.intp]) -> NumericColumn:
+    def at(self, rows: Any) -> NumericColumn:
         """Return some of the rows."""
         empty, invalid = (None if m is None else m[rows] for m in (self.is_empty, self.is_invalid))
         return replace(self, values=self.values[rows], is_empty=empty, is_invalid=invalid)
@@ -40,20 +41,7 @@ class NumericColumn:
         return 0 if self.is_invalid is None else int(self.is_invalid.sum())
 
 
-@dataclass(frozen=True, slots=True)
-class Texts:
-    """A column of text: the distinct cells, and which of them each row has."""
-
-    distinct: Sequence[str]
-    codes: NDArray[np.integer[Any]]
-
-    def counted(self, rows: Any) -> dict[str, int]:
-        """Return the cells that some rows have, each with its number of rows."""
-        codes, counts = np.unique(self.codes[rows], return_counts=True)
-        return {self.distinct[c]: n for c, n in zip(codes.tolist(), counts.tolist(), strict=True)}
-
-
-Column = NumericColumn | Texts
+Column = NumericColumn | CodedCells
 
 
 def number_in(cell: str, decimal: Mark | None = None) -> float | None:
@@ -86,7 +74,7 @@ def from_arrow(column: Any, *, may_be_infinite: bool = True) -> Column:
         distinct = [*coded.dictionary.to_pylist(), ""]
         codes = coded.indices
         codes = codes.cast("int32").fill_null(len(distinct) - 1) if codes.null_count else codes
-        return Texts(distinct, codes.to_numpy())
+        return CodedCells(distinct, codes.to_numpy())
     if "binary" in str(kind) or pa.types.is_nested(kind):
         cells = [f"0x{bytes(each).hex()}" if each else "" for each in column.to_pylist()]
         return from_arrow(pa.chunked_array([cells], pa.string()))
@@ -108,13 +96,13 @@ def numbers_of(values: Sequence[float | None], codes: NDArray[np.integer[Any]]) 
     return _numbers(np.array(values, float)[codes], is_empty if is_empty.any() else None)
 
 
-def as_texts(column: Column) -> Texts:
+def as_texts(column: Column) -> CodedCells:
     """Return a column's cells as text, in which whole numbers have no decimals."""
-    if isinstance(column, Texts):
+    if isinstance(column, CodedCells):
         return column
     distinct, codes = np.unique(column.values, return_inverse=True)
     cells = ["" if math.isnan(each) else str(each).removesuffix(".0") for each in distinct.tolist()]
-    return Texts(cells, codes)
+    return CodedCells(cells, codes)
 
 
 def _numbers(values: Samples, is_empty: Mask | None) -> NumericColumn:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from hetertrain._data.csv_file.cells import MISSING, POINT_NUMBER, with_ascii_brackets
+from hetertrain._data.csv_file.cells import MISSING, POINT_NUMBER, Mark, with_ascii_brackets
 from hetertrain._data.logs.log import Log
 from hetertrain._data.logs.tabular.dates import parse_moment
 from hetertrain_core.base.errors import LogError
@@ -59,6 +59,8 @@ class Head:
         """If the table has none of the selected signals, a sentence that says so."""
         self.separator = ""
         """The separator of a CSV file."""
+        self.marks: set[Mark] = set()
+        """The decimal marks that whole columns show, once they are parsed."""
 
     def cells(self, index: int) -> list[str]:
         """Return the first cells of a column, without the empty ones."""

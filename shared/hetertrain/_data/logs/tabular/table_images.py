@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import numpy as np
 
+from hetertrain._data.csv_file.column import CodedCells
 from hetertrain._data.logs.log import Samples, Signal
 from hetertrain._data.logs.name_times import IMAGES, times_in
 from hetertrain._data.logs.split import DATED_SECONDS
-from hetertrain._data.logs.tabular.table_columns import Texts
 from hetertrain._data.logs.tabular.table_head import Head
 
 _HEADING = re.compile("image|img|file|frame|cam")
@@ -45,7 +45,7 @@ def times_of_images(cells: list[str]) -> tuple[Samples, set[str]]:
     return np.array([times.get(name, np.nan) for name in names]), doubts
 
 
-def as_signal(name: str, column: Texts, times: Samples) -> Signal:
+def as_signal(name: str, column: CodedCells, times: Samples) -> Signal:
     """Return a column as a signal whose ``choices`` are the images. Other cells are NaN."""
     choices = {code: cell for code, cell in enumerate(column.distinct) if is_image(cell)}
     is_named = np.isin(column.codes, list(choices)) & np.isfinite(times)

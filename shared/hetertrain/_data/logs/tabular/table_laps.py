@@ -1,13 +1,12 @@
 """Lets a time that restarts at each lap go on counting, so that the laps remain one drive."""
 
-import math
 import re
-from contextlib import suppress
+from functools import partial
 
 import numpy as np
 
 from hetertrain._data.logs.log import Samples
-from hetertrain._data.logs.tabular.dates import parse_moment
+from hetertrain._data.logs.tabular.dates import cell_seconds
 from hetertrain._data.logs.tabular.table_columns import Column, NumericColumn, as_texts
 from hetertrain_core.protocol.signals.timing import GAP_SECONDS, JITTER_SECONDS, PAUSE_SECONDS
 
@@ -31,7 +30,8 @@ def by_clock(times: Samples, column: Column) -> Samples | None:
     Returns:
         None unless the clocks agree within each run, and a run continues the one before it.
     """
-    firsts, clock = np.append(0, restarts(times)), _as_clock(column)
+    firsts, seconds = np.append(0, restarts(times)), partial(cell_seconds, with_date=True)
+    clock = column.values if isinstance(column, NumericColumn) else column.map(seconds, float)
     for per_second in (1, 1e3, 1e6, 1e9):
         leads = clock / per_second - times
         # A coarse clock is right just when it ticks, and behind at other times.
@@ -82,19 +82,3 @@ def _as_laps(column: Column) -> Samples:
     laps = np.zeros(len(texts.distinct))
     laps[used] = [int(m[0]) for m in found if m] if all(found) else firsts.argsort().argsort()
     return np.asarray(laps.take(texts.codes))
-
-
-def _as_clock(column: Column) -> Samples:
-    """Return a column's numbers, or its times in seconds. Only their differences count."""
-    if isinstance(column, NumericColumn):
-        return column.values
-    values: Samples = np.array(list(map(_seconds, column.distinct)), float)[column.codes]
-    return np.where(np.isfinite(values), values, np.nan)
-
-
-def _seconds(cell: str) -> float:
-    if ":" in cell and (moment := parse_moment(cell)):
-        return moment.seconds + next((day for day in moment.days if not math.isnan(day)), 0)
-    with suppress(ValueError):
-        return float(cell.replace(",", "."))
-    return math.nan

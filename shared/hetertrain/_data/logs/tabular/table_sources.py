@@ -15,11 +15,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain._data.csv_file.cells import MISSING, POINT_NUMBER, split_quantity
+from hetertrain._data.csv_file.column import CodedCells
 from hetertrain._data.logs.log import Samples, Signal
 from hetertrain._data.logs.split import DATED_SECONDS
 from hetertrain._data.logs.tabular.dates import parse_moment
-from hetertrain._data.logs.tabular.table_columns import Column, Texts, as_texts
+from hetertrain._data.logs.tabular.table_columns import Column, as_texts
 from hetertrain._data.logs.tabular.table_head import Head
+from hetertrain._data.logs.tabular.table_values import TableValues
 from hetertrain_core.base.errors import LogError
 from hetertrain_core.protocol.signals.names import Origin
 from hetertrain_core.protocol.signals.timing import PAUSE_SECONDS
@@ -41,7 +43,7 @@ _PART = re.compile(
 """Sources with such a name, or with that of an origin, belong to one vehicle."""
 _OTHER_DRIVES = re.compile("driver|user|fahrer|boot|file|test|trial|experiment|^run$")
 _IDENTIFIER = re.compile(rf"(?i:(?:^|[\W_])(?:{_ID}|serial|address))$|[a-z](?:Id|ID|No)$")
-_WHOLE = re.compile(r"-?\d+(?:\.0)?")
+_WHOLE = re.compile(r"-?\d+(?:[.,]0)?")
 _STATES = frozenset(("true", "false", "on", "off", "yes", "no"))
 _MAY_BE_STATES = ("trip", "device", "logger", "session")
 """These may also name a distance, an operating state or a diagnostic session."""
@@ -68,17 +70,23 @@ class Grouping:
 
     Args:
         head: the table.
+        values: reads its numbers.
         taken: the columns that have another role.
         chosen: the columns that ``source_column`` names, or None to find them.
         is_long: whether rows have a name and a value, so that no other column is a signal.
     """
 
     def __init__(
-        self, head: Head, taken: Collection[int], chosen: Sequence[int] | None, is_long: bool
+        self,
+        head: Head,
+        values: TableValues,
+        taken: Collection[int],
+        chosen: Sequence[int] | None,
+        is_long: bool,
     ) -> None:
-        self._head, self._chosen, self._is_long = head, chosen, is_long
+        self._head, self._values, self._chosen, self._is_long = head, values, chosen, is_long
         self._known: dict[int, re.Match[str]] = {}
-        self.sources: dict[int, Texts] = {}
+        self.sources: dict[int, CodedCells] = {}
         free = [n for n in range(len(head.names)) if n not in taken and n not in (chosen or ())]
         free = [n for n in free if head.units[n] in ("", "-")] if chosen is None or chosen else []
         free = [
@@ -92,8 +100,8 @@ class Grouping:
         suspects.sort(key=lambda n: (not self._is_identifier(n), _are_numbers(head.cells(n)[:1])))
         self.positions = [*(chosen or ()), *self._known, *suspects[:_SUSPECTS_MAX]]
         self._parts: set[int] = set()
-        self.origins: dict[int, Texts] = {}
-        self._suspects: dict[int, Texts] = {}
+        self.origins: dict[int, CodedCells] = {}
+        self._suspects: dict[int, CodedCells] = {}
 
     def _is_identifier(self, index: int) -> bool:
         return index in self._known or bool(_IDENTIFIER.search(self._head.names[index]))
@@ -122,11 +130,12 @@ class Grouping:
         rows: Any = slice(None)
         if days is not None and (dates := _labels(columns[days], is_chosen=False)):
             self.sources = {days: dates} if len(dates.distinct) > 1 else {}
-        for index in (each for each in self.positions if each in columns and len(times)):
-            if index in self.sources:
-                continue
-            is_chosen = index in (self._chosen or ())
-            if (labels := _labels(columns[index], is_chosen=is_chosen)) is None:
+        unread = [n for n in self.positions if n in columns and n not in self.sources]
+        for index in dict.fromkeys(unread) if len(times) else ():
+            is_chosen, column = index in (self._chosen or ()), columns[index]
+            if is_chosen or (index in self._known and self._known[index].re is not _ORIGIN):
+                column = self._values.as_labels(column, index)
+            if (labels := _labels(column, is_chosen=is_chosen)) is None:
                 continue
             role = self.sources if is_chosen else self._role(index, labels, times, rows)
             if len(labels.distinct) > 1 or role is self.origins or is_chosen:
@@ -149,7 +158,7 @@ class Grouping:
             s for n, s in zip(self.sources, source, strict=True) if n not in self._parts
         )
 
-    def _are_parts(self, index: int, labels: Texts, times: Samples, rows: Any) -> bool:
+    def _are_parts(self, index: int, labels: CodedCells, times: Samples, rows: Any) -> bool:
         """Tell whether labels are parts of one vehicle: by name, or as they span the same time."""
         name, times, codes = self._head.folded[index], times[rows], labels.codes[rows]
         if _VEHICLE.fullmatch(name) or _TRIP.fullmatch(name) or _OTHER_DRIVES.search(name):
@@ -183,7 +192,9 @@ class Grouping:
     def _list(self, positions: Iterable[int]) -> str:
         return " and ".join(repr(self._head.names[each]) for each in positions)
 
-    def _role(self, index: int, labels: Texts, times: Samples, rows: Any) -> dict[int, Texts]:
+    def _role(
+        self, index: int, labels: CodedCells, times: Samples, rows: Any
+    ) -> dict[int, CodedCells]:
         """Check a known name against the rows: ``Bus`` or ``Vin`` may as well be a voltage."""
         if (match := self._known.get(index)) is None:
             is_block = are_blocks(labels.codes[rows]) and self._are_parts(
@@ -204,7 +215,9 @@ class Grouping:
             )
         return self._suspects
 
-    def _is_origin(self, name: re.Match[str], labels: Texts, times: Samples, rows: Any) -> bool:
+    def _is_origin(
+        self, name: re.Match[str], labels: CodedCells, times: Samples, rows: Any
+    ) -> bool:
         turns = _Turns(times[rows], labels.codes[rows])
         if self._is_long or turns.are_concurrent:
             return True
@@ -214,7 +227,9 @@ class Grouping:
         # A word that changes now and then is a state, such as a bus that sleeps.
         return ends_in_id or is_frequent or len(labels.distinct) == 1
 
-    def _is_source(self, name: re.Match[str], labels: Texts, times: Samples, rows: Any) -> bool:
+    def _is_source(
+        self, name: re.Match[str], labels: CodedCells, times: Samples, rows: Any
+    ) -> bool:
         codes, is_text = labels.codes[rows], not _are_numbers(labels.distinct)
         turns, ends_in_id = _Turns(times[rows], codes), bool(name[1])
         if self._is_long or turns.are_concurrent or ends_in_id or name[0] == "vehicle":
@@ -259,7 +274,7 @@ class Grouping:
         )
         return ""
 
-    def _check_labels(self, signal: Signal, index: int, labels: Texts) -> str:
+    def _check_labels(self, signal: Signal, index: int, labels: CodedCells) -> str:
         name, is_whole = self._head.names[index], len(signal.times) == len(labels.codes)
         turns = _Turns(signal.times, labels.codes if is_whole else labels.codes[signal.places])
         is_text = not _are_numbers(labels.distinct)
@@ -328,7 +343,7 @@ class _Turns:
         return np.diff(values)[self._is_change], np.diff(values[self._order])[self._is_within]
 
 
-def groups(columns: Iterable[Texts], rows: Rows | None = None) -> dict[Origin, Rows]:
+def groups(columns: Iterable[CodedCells], rows: Rows | None = None) -> dict[Origin, Rows]:
     """Group some or all rows by their labels in one or more columns, in order of appearance.
 
     Raises:
@@ -373,7 +388,7 @@ def _are_quantities(cells: list[str]) -> bool:
     return 10 * count > 9 * len(cells)
 
 
-def _labels(column: Column, *, is_chosen: bool) -> Texts | None:
+def _labels(column: Column, *, is_chosen: bool) -> CodedCells | None:
     """Return a column's labels, or None if it has measurements, flags, notes or row numbers."""
     texts = as_texts(column)
     counts = np.bincount(texts.codes, minlength=len(texts.distinct))
@@ -383,7 +398,7 @@ def _labels(column: Column, *, is_chosen: bool) -> Texts | None:
         return None
     for code in np.flatnonzero(counts).tolist():
         text = texts.distinct[code].strip()
-        label = text.removesuffix(".0") if _WHOLE.fullmatch(text) else text
+        label = re.sub("[.,]0", "", text) if _WHOLE.fullmatch(text) else text
         codes[code] = numbers.setdefault(_BLANK if text.lower() in MISSING else label, len(numbers))
     written = numbers.keys() - {_BLANK}
     is_other = (
@@ -391,4 +406,4 @@ def _labels(column: Column, *, is_chosen: bool) -> Texts | None:
         or {each.lower() for each in written} <= _STATES
         or (_are_numbers(written) and any("." in each or "," in each for each in written))
     )
-    return None if is_other and not is_chosen else Texts(list(numbers), codes[texts.codes])
+    return None if is_other and not is_chosen else CodedCells(list(numbers), codes[texts.codes])

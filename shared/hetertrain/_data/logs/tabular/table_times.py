@@ -10,10 +10,12 @@ midnight.
 import math
 import re
 from collections.abc import Mapping
+from statistics import median
 from typing import Any
 
 import numpy as np
 
+from hetertrain._data.csv_file.column import CodedCells
 from hetertrain._data.logs.log import NO_TIME_ZONE, Samples, check_size
 from hetertrain._data.logs.split import DATED_SECONDS
 from hetertrain._data.logs.tabular.dates import (
@@ -31,7 +33,7 @@ from hetertrain._data.logs.tabular.numeric_times import (
     stated_packing,
     unpacked,
 )
-from hetertrain._data.logs.tabular.table_columns import Column, NumericColumn, Texts, as_texts
+from hetertrain._data.logs.tabular.table_columns import Column, NumericColumn, as_texts
 from hetertrain._data.logs.tabular.table_head import Head, fold
 from hetertrain._data.logs.tabular.table_images import is_image, times_of_images
 from hetertrain._data.logs.tabular.table_laps import LAP, by_clock, by_laps, restarts
@@ -105,19 +107,20 @@ class TableTimes:
             LogError: the column has no times, or they can be read in more than one way.
         """
         column = columns[self.position]
-        if isinstance(column, Texts) and any(map(is_image, column.distinct[:3])):
+        if isinstance(column, CodedCells) and any(map(is_image, column.distinct[:3])):
             return self._from_images(column)
         cells = self._values.parse(column, self.position)
         numbers, stated = self._values.in_one_unit(cells, self._name, self._unit)
         check_size(num_samples=len(numbers.values))
         is_text = (
-            isinstance(column, Texts) and np.isnan(numbers.values).sum() > len(column.codes) / 2
+            isinstance(column, CodedCells)
+            and np.isnan(numbers.values).sum() > len(column.codes) / 2
         )
         if is_text or (self._options.pattern and not numbers.unit):
             times = self._from_text(as_texts(column))
         else:
             times = self._from_numbers(numbers, of_one, stated, unit)
-        if isinstance(column, Texts) and not _is_mostly_unknown(times):
+        if isinstance(column, CodedCells) and not _is_mostly_unknown(times):
             self._check_one_format(column.counted(np.isnan(times)), len(times))
         if self._date is not None:
             self._note_dates(self._date, times)
@@ -144,7 +147,7 @@ class TableTimes:
                 "all in one format"
             )
 
-    def _from_images(self, column: Texts) -> Samples:
+    def _from_images(self, column: CodedCells) -> Samples:
         for argument in ("time_unit", "time_format"):
             if getattr(self._options, argument):
                 self._ignore(argument, "names images")
@@ -246,9 +249,8 @@ class TableTimes:
         middle = times[max(0, len(times) // 2 - 500) :][:1000]
         if not len(middle := np.sort(middle[np.isfinite(middle)])):
             return "s"
-        steps = middle[1:] - middle[:-1]
-        steps = np.sort(steps[steps > 0])
-        size, step = _median(middle), _median(steps)
+        steps = np.diff(np.unique(middle))
+        size, step = median(middle.tolist()), median(steps.tolist() or [0])
         sentence = f"The column {self._name!r} states no unit, and is read as "
         for unit in _EPOCH_UNITS:
             date, period = size / PER_SECOND[unit], step / PER_SECOND[unit]
@@ -272,12 +274,12 @@ class TableTimes:
             "of day, pass time_format as a pattern such as '%H%M%S'"
         )
 
-    def _from_text(self, column: Texts) -> Samples:
+    def _from_text(self, column: CodedCells) -> Samples:
         if self._options.time_unit:
             self._ignore("time_unit", "has no numbers")
         if padded := with_leading_zeros(column.distinct):
             self._head.assume(f"The fractions in {self._name!r} are read as whole milliseconds.")
-            column = Texts(padded, column.codes)
+            column = CodedCells(padded, column.codes)
         days, seconds, lacks_zone = self._parse(column)
         has_date = np.asarray(~np.isnan(days).all(1))
         if 2 * has_date[column.codes].sum() <= np.isfinite(seconds)[column.codes].sum():
@@ -292,7 +294,7 @@ class TableTimes:
             )
         return readings[0]
 
-    def _parse(self, column: Texts, part: int = 1) -> tuple[Samples, Samples, bool]:
+    def _parse(self, column: CodedCells, part: int = 1) -> tuple[Samples, Samples, bool]:
         """Return the days and seconds of the distinct cells, and whether any lacks a zone.
 
         A pattern may describe two columns; ``part`` is then 0 for the date and 1 for the time.
@@ -311,7 +313,7 @@ class TableTimes:
                 lacks_zone = lacks_zone or not moment.has_zone
         return days, seconds, lacks_zone
 
-    def _readings(self, column: Texts, days: Samples, seconds: Samples) -> list[Samples]:
+    def _readings(self, column: CodedCells, days: Samples, seconds: Samples) -> list[Samples]:
         """Return the rows' times for each order of day, month and year that remains possible."""
         by_order = dict(zip(ORDERS, days.T, strict=True))
         if (given := self._options.time_format) in by_order:
@@ -379,11 +381,4 @@ class TableTimes:
 
 
 def _is_mostly_unknown(times: Samples) -> bool:
-    if not np.isnan(times[:: len(times) // 64 + 1]).any():
-        return False
     return bool(np.count_nonzero(np.isnan(times)) > max(1, len(times) / 2))
-
-
-def _median(ordered: Samples) -> float:
-    size = len(ordered)
-    return float(ordered[size // 2] + ordered[(size - 1) // 2]) / 2 if size else 0.0

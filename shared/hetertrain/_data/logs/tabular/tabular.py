@@ -8,11 +8,12 @@ from dataclasses import replace
 import numpy as np
 
 from hetertrain._data.csv_file.cells import split_quantity, unit_in
+from hetertrain._data.csv_file.column import CodedCells
 from hetertrain._data.csv_file.header import states_unit
 from hetertrain._data.logs.log import NEEDS_DBC, Log, Samples, Signal, SignalSelection
 from hetertrain._data.logs.name_units import unit_in_name
 from hetertrain._data.logs.tabular.dates import parse_moment
-from hetertrain._data.logs.tabular.table_columns import Column, Mask, NumericColumn, Texts, as_texts
+from hetertrain._data.logs.tabular.table_columns import Column, Mask, NumericColumn, as_texts
 from hetertrain._data.logs.tabular.table_frames import FrameColumns
 from hetertrain._data.logs.tabular.table_head import Head, Name, signal_names, split_unit
 from hetertrain._data.logs.tabular.table_images import (
@@ -55,6 +56,7 @@ class Layout:
         self._values = TableValues(head, selection.table.decimal)
         self._times = TableTimes(head, selection.table, self._values)
         self._left_out: dict[str, str] = {}
+        self._num_damaged = 0
         self._doubts: dict[str, str] = {}
         """Why a signal cannot be read as a whole, with the remedy."""
         self.time = self._times.position
@@ -75,7 +77,7 @@ class Layout:
         self._frames = self._find_frames() if self._name is None and not is_recording else None
         if self._taken.intersection(chosen or ()):
             raise LogError("source_column names a column of its time or of its CAN frames")
-        self._grouping = Grouping(head, self._taken, chosen, self._name is not None)
+        self._grouping = Grouping(head, self._values, self._taken, chosen, self._name is not None)
 
     def _find_frames(self) -> FrameColumns | None:
         if not (frames := FrameColumns(self._head, self._selection)).positions:
@@ -178,35 +180,38 @@ class Layout:
         head = self._head
         times = self._times.seconds(columns, slice(None), "s" * self._is_recording)
         self._grouping.classify(columns, times, self._times.days)
-        num_undated = np.count_nonzero(undated := np.isnan(times))
-        dated = np.flatnonzero(~undated) if num_undated else range(len(times))
+        undated = np.isnan(times)
+        dated = np.flatnonzero(~undated) if undated.any() else range(len(times))
         dated_times = times[dated] if len(dated) < len(times) else times
-        signals, cells = [], 0
         for index, name in enumerate(head.names):
             if not name and index != self.time and head.cells(index):
                 self._leave_out(index, "it has no name")
+        signals = []
         for index in self._signal_columns():
-            signal, column = self._listed(index), None
+            signal, is_text = self._listed(index), index not in numeric
             if units := columns.get(self._unit_columns.get(index, -1)):
-                unit = self._unit_of(units, np.flatnonzero(~undated), head.signals[index])
+                unit = self._unit_of(units, ~undated, head.signals[index])
                 signal = replace(signal, unit=joint_unit(signal.unit, unit))
-            if index in columns and self._wants(head.signals[index]):
+            if index in self._grouping.origins:
+                is_text = True
+            elif index in columns and self._wants(head.signals[index]):
                 column, unit = self._numbers(columns[index], index, signal.unit, undated)
-                signal = replace(signal, unit=unit)
-            if reason := self._why_no_signal(index, column, index in numeric):
-                self._leave_out(index, reason)
-            elif column is None:
-                signals.append(signal)
-            else:
+                is_text = bool(column.num_invalid and np.isnan(column.values).all())
+                is_text &= not (index in numeric and self._is_recording)
                 rows, own_times = dated, dated_times
                 if column.is_empty is not None and not self._is_recording:
                     own_times = times[rows := np.flatnonzero(~(column.is_empty | undated))]
-                values = column.values[rows] if len(rows) < len(times) else column.values
-                signals += self._by_origin(
-                    replace(signal, times=own_times, values=values, rows=rows)
+                column = column.at(rows) if len(rows) < len(times) else column
+                signal = replace(
+                    signal, unit=unit, times=own_times, values=column.values, rows=rows
                 )
-                cells += self._count_invalid(signal.name, column, columns[index])
-        return Log(signals, int(num_undated), cells)
+                if not is_text:
+                    self._judge_invalid(signal, column, columns[index])
+            if is_text:
+                self._leave_out(index, _why_no_numbers(head.cells(index), head.units[index]))
+            else:
+                signals += self._by_origin(signal)
+        return Log(signals, len(times) - len(dated), self._num_damaged)
 
     def _listed(self, index: int) -> Signal:
         """Return a column's signal without samples."""
@@ -229,44 +234,29 @@ class Layout:
         """Return a column's numbers and unit. A row without a time may be one of units."""
         name, cells = self._head.names[index], self._values.parse(column, index)
         if self._is_recording or self._grouping.has_codes(index):  # Live text is no number either.
-            return cells.numbers, unit
+            return self._values.in_one_unit(cells, name, None)[0], unit
         numbers, unit = self._values.in_one_unit(cells, name, unit)
-        if isinstance(column, Texts) and 2 * numbers.num_invalid < len(column.codes):
-            others = (column.distinct[code] for code in np.unique(column.codes[undated]))
-            for other in map(unit_in, filter(states_unit, others)):
+        if isinstance(column, CodedCells) and 2 * numbers.num_invalid < len(column.codes):
+            for other in map(unit_in, filter(states_unit, column.counted(undated))):
                 if not is_same_unit(unit := unit or other, other):
                     raise LogError(f"a later row of units changes that of {name!r}: split it there")
         return numbers, unit
 
-    def _why_no_signal(self, index: int, column: NumericColumn | None, is_numeric: bool) -> str:
-        if index in self._grouping.origins:
-            return _HAS_TEXT
-        if column is None:
-            is_text = not is_numeric
+    def _judge_invalid(self, signal: Signal, numbers: NumericColumn, written: Column) -> None:
+        """Count a signal's damaged cells, or note that they fail because of their notation."""
+        if not numbers.num_invalid or (places := signal.places) is None:
+            return
+        is_typed = self._is_recording or isinstance(written, NumericColumn)
+        failed = {} if is_typed else as_texts(written).counted(places[numbers.is_invalid])
+        if fault := notation_fault(failed, len(places)):
+            self._doubts[signal.name] = f"{signal.name!r} {fault[1]}"
         else:
-            is_text = bool(column.num_invalid and np.isnan(column.values).all())
-            is_text &= not (is_numeric and self._is_recording)
-        return _why_no_numbers(self._head.cells(index), self._head.units[index]) if is_text else ""
-
-    def _count_invalid(
-        self, name: str, numbers: NumericColumn, written: Column, rows: Rows | None = None
-    ) -> int:
-        """Count a signal's damaged cells. ``rows`` has the position of each of its numbers."""
-        if numbers.is_invalid is None or not numbers.num_invalid:
-            return 0
-        if isinstance(written, Texts) and not self._is_recording:
-            failed = written.counted(
-                numbers.is_invalid if rows is None else rows[numbers.is_invalid]
-            )
-            if fault := notation_fault(failed, len(numbers.values)):
-                self._doubts[name] = f"{name!r} {fault[1]}"
-                return 0
-        self._head.assume(f"Cells of {name!r} that hold no number are read as unknown.")
-        return numbers.num_invalid
+            self._head.assume(f"Cells of {signal.name!r} that hold no number are read as unknown.")
+            self._num_damaged += numbers.num_invalid
 
     def _long(self, columns: Mapping[int, Column], name: int, value: int) -> Log:
         names, cells = columns[name], self._values.parse(columns[value], value)
-        if not isinstance(names, Texts):
+        if not isinstance(names, CodedCells):
             heading = self._head.names[name]
             raise LogError(f"its column {heading!r} must have the signals' names as text")
         spelt = self._spellings(names.distinct)
@@ -287,8 +277,8 @@ class Layout:
                 found[heading] = rows
             elif not is_skipped[group].all():
                 self._left_out[heading] = "it has no values"
-        read = list(self._long_signals(columns, found, times, cells))
-        return Log([each for each, _ in read], int(is_skipped.sum()), sum(n for _, n in read))
+        signals = list(self._long_signals(columns, found, times, cells))
+        return Log(signals, int(is_skipped.sum()), self._num_damaged)
 
     def _spellings(self, names: Sequence[str]) -> list[str]:
         """Return each name without spaces. Two encodings of an accent give the same name."""
@@ -304,8 +294,7 @@ class Layout:
 
     def _long_signals(
         self, columns: Mapping[int, Column], found: dict[str, Rows], times: Samples, cells: Cells
-    ) -> Iterator[tuple[Signal, int]]:
-        """Yield each signal with the number of its invalid cells."""
+    ) -> Iterator[Signal]:
         names = signal_names(list(found), list(map(split_unit, found)), [""] * len(found))
         common = "" if self._value is None else self._head.signals[self._value].unit
         units = None if self._unit is None else columns.get(self._unit)
@@ -317,23 +306,21 @@ class Layout:
                 if unit and has_parentheses and own != unit and not is_unit(own):
                     name, alias = alias, name  # As in "Altitude (GPS)", which is in metres.
                 unit = joint_unit(own, unit) or common or unit_in_name(name)
-                if self._wants(each) or cells.numbers.is_invalid is not None:
+                if self._wants(each) or cells.written:
                     numbers, unit = self._values.in_one_unit(cells, name, unit, rows)
                     if numbers.num_invalid == len(rows):
                         self._left_out[name] = _HAS_TEXT
                         continue
                 signal = Signal(name, unit, origin=origin, alias=alias)
-                count = 0
                 if self._wants(each):
                     signal = replace(signal, times=times[rows], values=numbers.values, rows=rows)
-                    count = self._count_invalid(name, numbers, columns[self._value], rows)
-                yield signal, count
+                    self._judge_invalid(signal, numbers, cells.written or cells.numbers)
+                yield signal
 
-    def _unit_of(self, units: Column | None, rows: Rows, name: Name) -> str:
-        if not isinstance(units, Texts):
+    def _unit_of(self, units: Column | None, rows: Rows | Mask, name: Name) -> str:
+        if not isinstance(units, CodedCells):
             return ""
-        used = np.flatnonzero(np.bincount(units.codes[rows])).tolist()
-        found = sorted({units.distinct[code].strip() for code in used} - {""})
+        found = sorted({*map(str.strip, units.counted(rows))} - {""})
         if self._wants(name) and not all(is_same_unit(found[0], each) for each in found):
             raise LogError(f"the signal {name.name!r} has {len(found)} units: convert them to one")
         return found[0] if found else ""

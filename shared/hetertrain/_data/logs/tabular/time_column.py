@@ -5,16 +5,19 @@ unless a column of dates contradicts it; dates or times of day under any name; r
 a name such as ``uptime``; images that are named by their time.
 """
 
-import math
 import re
-from contextlib import suppress
 from typing import Literal, NamedTuple
 
 import numpy as np
 
 from hetertrain._data.csv_file.cells import POINT_NUMBER
 from hetertrain._data.logs.log import Samples
-from hetertrain._data.logs.tabular.dates import DAY_SECONDS, are_dotted_clocks, parse_moment
+from hetertrain._data.logs.tabular.dates import (
+    DAY_SECONDS,
+    are_dotted_clocks,
+    cell_seconds,
+    parse_moment,
+)
 from hetertrain._data.logs.tabular.table_head import Head, fold, split_unit
 from hetertrain._data.logs.tabular.table_images import image_columns, is_image, times_of_images
 from hetertrain._data.logs.tabular.table_options import PER_SECOND, TableOptions
@@ -79,7 +82,9 @@ def find_time(head: Head, options: TableOptions) -> TimeColumn:
         kinds.get(index) == "clock" or bool(options.pattern),
         [n for n in clocks if n in head.unsampled or _advances(head, n)][:_CLOCKS_MAX],
         any(_confirms(head, n, index) for n in clocks if n in kinds)
-        or bool(options.time_column and image_columns(head) and _is_counter(head, index)),
+        or bool(
+            options.time_column and image_columns(head) and 1 in np.diff(_seconds(head, index))
+        ),
     )
 
 
@@ -202,12 +207,8 @@ def _kind(head: Head, index: int, pattern: str) -> Kind | None:
 
 def _seconds(head: Head, index: int) -> Samples:
     """Return a column's first numbers, or its times of day."""
-    found = []
-    for cell in head.cells(index):
-        with suppress(ValueError):
-            moment = parse_moment(cell) if ":" in cell else None
-            found.append(moment.seconds if moment else float(cell.replace(",", ".")))
-    return np.array([each for each in found if math.isfinite(each)])
+    found = np.array(list(map(cell_seconds, head.cells(index))))
+    return found[~np.isnan(found)]
 
 
 def _rises(head: Head, index: int) -> bool:
@@ -217,10 +218,6 @@ def _rises(head: Head, index: int) -> bool:
 
 def _advances(head: Head, index: int) -> bool:
     return len(_seconds(head, index)) > 1 and _rises(head, index)
-
-
-def _is_counter(head: Head, index: int) -> bool:
-    return 1 in np.diff(_seconds(head, index))
 
 
 def _confirms(head: Head, clock: int, index: int) -> bool:
