@@ -72,8 +72,8 @@ class CodedCells:
 
     def counted(self, places: Any = slice(None)) -> dict[str, int]:
         """Return the cells in some or all places, each with its number of places."""
-        codes, counts = np.unique_counts(self.codes[places])
-        return {self.distinct[c]: n for c, n in zip(codes.tolist(), counts.tolist(), strict=True)}
+        counts = np.bincount(self.codes[places])
+        return {self.distinct[code]: int(counts[code]) for code in np.flatnonzero(counts).tolist()}
 
     @property
     def size_bytes(self) -> int:
