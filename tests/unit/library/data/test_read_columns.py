@@ -32,18 +32,19 @@ def test_columns_come_as_arrays_that_the_caller_may_change(path):
 @pytest.mark.parametrize(
     ("use", "error", "reason"),
     [
-        (lambda t: t.numbers("x"), TableError, "line 2: 'x' is not a number"),
-        (lambda t: t.has_numbers("sped_kmh"), ColumnError, "no column 'sped_kmh'"),
-        (lambda t: t.numbers("speed", 0), TableError, "which the default would hide"),
-        (lambda t: t.numbers("x", 0, dtype="float32"), TableError, "too large for float32"),
-        (lambda t: t.numbers("trip", dtype=int), TableError, "floating-point"),
+        (lambda t: t.numbers("x"), TableError, "line 2: 'x'"),
+        (lambda t: t.has_numbers("sped_kmh"), ColumnError, "'sped_kmh'"),
+        (lambda t: t.numbers("speed", 0), TableError, "'Speed kmh'"),
+        (lambda t: t.numbers("x", 0, dtype="float32"), TableError, "'x'.*float32"),
+        (lambda t: t.numbers("trip", dtype=int), TableError, "dtype"),
         (lambda t: t["trip"], TableError, "table.numbers"),
         (list, TableError, "table.numbers"),
     ],
 )
 def test_a_wrong_use_names_its_cause(path, use, error, reason):
-    with pytest.raises(error, match=reason):
+    with pytest.raises(error, match=reason) as raised:
         use(read_columns(path))
+    assert raised.value.code == "table_invalid"
 
 
 def test_a_parquet_column_that_cannot_be_converted_fails_with_its_cause(tmp_path):

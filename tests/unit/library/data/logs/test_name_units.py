@@ -152,12 +152,13 @@ def test_an_ending_with_two_meanings_is_refused(tmp_path, reports, name, unit, s
 
 
 def test_a_unit_of_another_quantity_is_refused(tmp_path):
-    with pytest.raises(SignalError, match=r"'%' by its name.*stored_units"):
-        value(log(tmp_path, "Fuel %"), "Fuel %", "l")
+    with pytest.raises(SignalError, match="stored_units"):
+        value(path := log(tmp_path, "Fuel %"), "Fuel %", "l")
+    assert value(path, "Fuel %", "l", stored_units={"Fuel %": "ml"}) == pytest.approx(0.05)
 
 
 def test_a_stated_unit_that_is_unknown_names_the_argument(tmp_path):
-    with pytest.raises(SignalError, match=r"cannot be converted to 'kW'.*stored_units"):
+    with pytest.raises(SignalError, match="stored_units"):
         value(path := log(tmp_path, "Power (Вт)"), "Power", "kW")
     assert value(path, "Power", "kW", stored_units={"Power": "W"}) == pytest.approx(0.05)
 

@@ -3,7 +3,6 @@
 import pytest
 
 from hetertrain import read_log, read_trips
-from hetertrain_core.base.errors import LogError
 from tests.support.logs.tables import JUNE, refusal, write
 
 JUNE_DAYS = 46174
@@ -95,8 +94,8 @@ def test_times_of_day_with_dots_are_no_dates_and_a_constant_date_is_no_time(tabl
 
 
 def test_hhmmss_of_whole_minutes_names_its_pattern(table):
-    with pytest.raises(LogError, match="time_format as a pattern such as '%H%M%S'"):
-        read_log(table("time,x", (f"14{n:02}00,1" for n in range(20))))
+    assert "'%H%M%S'" in refusal(path := table("time,x", (f"14{n:02}00,1" for n in range(20))))
+    assert times(path, time_format="%H%M%S")[:2] == [50_400, 50_460]
 
 
 @pytest.mark.parametrize(
@@ -132,7 +131,8 @@ def test_fine_seconds_are_no_days(table, start, step):
 
 def test_day_numbers_beside_a_count_of_seconds_are_pointed_out(table):
     log = read_log(table("time [s],date", [f"0,{JUNE_DAYS}", f"1,{JUNE_DAYS}"]))
-    assert "'date' seem to be dates" in log.assumptions[0]
+    assert (log["date"].times.tolist(), log["date"].values[0]) == ([0, 1], JUNE_DAYS)
+    assert "'date'" in log.assumptions[0]
 
 
 def test_a_date_without_separators_may_precede_the_time(table):

@@ -4,8 +4,9 @@ import json
 import shutil
 
 import numpy as np
-import pandas as pd
+import pyarrow as pa
 import pytest
+from pyarrow import csv, parquet
 
 from hetertrain import read_trips
 from hetertrain.__main__ import main
@@ -18,8 +19,8 @@ from tests.support.logs.tables import JUNE
 def write(path, value, start=0.0, seconds=30, rate=10, column="z"):
     path.parent.mkdir(parents=True, exist_ok=True)
     steps = np.arange(seconds * rate) / rate
-    table = pd.DataFrame({"time [s]": start + steps, column: value + np.sin(steps + value) / 10})
-    (table.to_parquet if path.suffix == ".parquet" else table.to_csv)(path, index=False)
+    table = pa.table({"time [s]": start + steps, column: value + np.sin(steps + value) / 10})
+    (parquet.write_table if path.suffix == ".parquet" else csv.write_csv)(table, path)
     return path
 
 
@@ -82,8 +83,9 @@ def test_a_files_name_chooses_the_sensor(tmp_path, pattern, one, two, column, st
 def test_the_sensors_of_a_single_drive_are_noticed(tmp_path, one, two, start, seconds, column):
     write(tmp_path / one, 10, start, column=column)
     write(tmp_path / two, 40, start, seconds, column=column)
-    with pytest.raises(SignalError, match="choose from"):
+    with pytest.raises(SignalError, match="files_are_drives"):
         means(tmp_path, column)
+    assert sorted(means(tmp_path, column, files_are_drives=True)) == [10, 40]
 
 
 @pytest.mark.parametrize(
@@ -110,8 +112,8 @@ def test_dated_files_of_one_folder_with_unlike_values_are_two_signals(tmp_path, 
 def test_drives_of_a_logger_whose_clock_restarts_at_one_date_are_all_read(tmp_path):
     for n in range(3):
         speeds = 50 + 30 * np.sin(np.arange(100 + 40 * n) / (5 + n))
-        table = pd.DataFrame({"time [s]": JUNE + np.arange(len(speeds)), "Speed": speeds})
-        table.to_csv(tmp_path / f"LOG{n:03}.csv", index=False)
+        table = pa.table({"time [s]": JUNE + np.arange(len(speeds)), "Speed": speeds})
+        csv.write_csv(table, tmp_path / f"LOG{n:03}.csv")
     assert len(means(tmp_path, "Speed")) == 3
 
 

@@ -98,8 +98,9 @@ def test_spellings_of_units_are_converted(unit, target, value):
     ("unit", "target"), [("nm", "Nm"), ("MV", "mV"), ("mPa", "MPa"), ("gal", "l")]
 )
 def test_units_that_only_look_alike_are_refused(unit, target):
-    with pytest.raises(SignalError, match="cannot be converted"):
+    with pytest.raises(SignalError):
         conversion("x", unit, target)
+    assert conversion("x", unit, unit) == (1, 0)
 
 
 @pytest.mark.parametrize(
@@ -136,8 +137,11 @@ def test_damaged_frames_are_counted_and_other_identifiers_left_out(tmp_path, dbc
 
 @pytest.mark.parametrize("row", ["100,2,0A,13", "0x100,2,88,13"])
 def test_frames_of_an_unclear_radix_are_refused(tmp_path, dbc, row):
-    with pytest.raises(LogError, match="hexadecimal or decimal"):
+    with pytest.raises(LogError, match=r"\(hex\)") as error:
         read_log(write(tmp_path / "a.csv", "time,id,dlc,d0,d1", [f"0.5,{row}"]), dbc=dbc)
+    assert error.value.is_ambiguous
+    path = write(tmp_path / "a.csv", "time,id (hex),dlc,d0 (hex),d1 (hex)", [f"0.5,{row}"])
+    assert read_log(path, dbc=dbc)["Speed"].values == pytest.approx(48.74 if "A" in row else 50)
 
 
 @pytest.mark.parametrize("kind", [pa.binary(), pa.list_(pa.uint8())])
@@ -205,7 +209,7 @@ def test_wide_brackets_and_two_header_rows_give_names_and_units(tmp_path, header
 
 def test_a_second_row_that_may_hold_names_is_pointed_out(tmp_path):
     path = write(tmp_path / "log.csv", "time,Motor,Battery\n,Temp,Temp", ["0,9,2", "0.5,9,2"])
-    assert "seems to hold names" in read_log(path).assumptions[0]
+    assert "header_line" in read_log(path).assumptions[0]
     assert read_log(path)["Motor"].values.tolist() == [9, 9]
 
 

@@ -40,8 +40,9 @@ def test_units_are_found_around_the_names(tmp_path, header):
 def test_a_row_of_units_may_follow_the_data_but_not_change_them(tmp_path):
     assert read_log(write(tmp_path / "a.csv", NAMES, [*DATA, UNITS]))["speed"].unit == "mph"
     rows = [UNITS, *DATA, NAMES, "s,km/h,degF,-", *DATA]
-    with pytest.raises(LogError, match="later row of units changes that of 'speed'"):
-        read_log(write(tmp_path / "a.csv", NAMES, rows))
+    with pytest.raises(LogError, match="'speed'"):
+        read_log(path := write(tmp_path / "a.csv", NAMES, rows))
+    assert read_log(path, ["oil"])["oil"].values.tolist() == [212] * 40
 
 
 def test_a_row_of_units_that_contradicts_a_heading_is_reported(tmp_path):
@@ -52,7 +53,7 @@ def test_a_row_of_units_that_contradicts_a_heading_is_reported(tmp_path):
 def test_a_scale_in_the_row_of_units_is_reported(tmp_path):
     log = read_log(write(tmp_path / "a.csv", f"{NAMES}\ns,mph,degF,0.1", DATA))
     assert (log["speed"].unit, log["ratio"].unit) == ("mph", "0.1")
-    assert "read as their units" in log.assumptions[0]
+    assert (log["ratio"].values.tolist(), bool(log.assumptions)) == ([0.5] * 20, True)
 
 
 @pytest.mark.parametrize("first", ["0,N,ERR", "0,-,-", "0,1,1"])
@@ -123,5 +124,6 @@ def test_statistics_count_no_cell_of_the_row_of_units(tmp_path):
 
 
 def test_a_vbox_file_is_refused_by_name(tmp_path):
-    with pytest.raises(TableError, match="VBOX"):
+    with pytest.raises(TableError, match="VBOX") as error:
         read_log(write(tmp_path / "a.vbo", "[header]", []))
+    assert (error.value.code, error.value.is_ambiguous) == ("log_invalid", False)

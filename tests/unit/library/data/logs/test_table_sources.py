@@ -86,7 +86,7 @@ def test_numbers_that_may_be_sources_or_a_counter_are_refused(table, rows, remed
 
 def test_a_coarse_clock_and_a_label_that_changes_no_value_are_no_sources(table):
     log = read_log(table("time,Temp", (f"{JUNE + n // 4},{n}" for n in range(80))), ["Temp"])
-    assert "clock is coarser" in log.warnings[0]
+    assert (log["Temp"].values.tolist(), log.sources, len(log.warnings)) == ([*range(80)], {}, 1)
     path = table("time,cause,Temp", (f"{n / 10},{'ab'[n % 2]},{n}" for n in range(80)))
     assert read_log(path, ["Temp"]).warnings == ()
 

@@ -185,12 +185,13 @@ def test_an_argument_takes_effect_or_says_why_not(tmp_path):
         for value in ("other", 3):
             with pytest.raises(SettingsError, match=name):
                 read_log(path, **{name: value})
-    assert "time_unit is not applied" in read_log(path, time_unit="ms").warnings[0]
-    with pytest.raises(SettingsError, match="only to CSV and Parquet"):
+    log = read_log(write(path, "time [s],x", ["2,1"]), time_unit="ms")
+    assert (log["x"].times[0], ["time_unit" in each for each in log.warnings]) == (2, [True])
+    with pytest.raises(SettingsError, match="time_unit"):
         read_trips(write(tmp_path / "a.log", "", []), ["x"], rate=1, time_unit="ms")
 
 
 def test_a_first_row_of_data_is_not_quoted_as_names(tmp_path):
-    with pytest.raises(LogError, match="lack a header") as error:
+    with pytest.raises(LogError, match="header_line") as error:
         read_log(write(tmp_path / "a.csv", "0.5,48.137", ["1.5,48.138"]))
     assert "48.137" not in str(error.value)

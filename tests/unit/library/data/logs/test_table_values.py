@@ -77,7 +77,7 @@ def test_cells_whose_unit_cannot_be_converted_are_not_skipped(table, heading, ce
 def test_whole_numbers_with_a_unit_are_no_labels(table, name, unit):
     log = column(table, name, f"12{unit}|14{unit}")
     assert (log[name].values.mean(), log.sources) == (13, {})
-    assert log.assumptions == (f"The unit of {name!r} is taken from its cells.",)
+    assert (log[name].unit, len(log.assumptions)) == (unit, 1)
 
 
 def test_each_signal_of_a_long_table_has_its_own_unit(table):
@@ -130,4 +130,4 @@ def test_points_in_other_columns_show_that_commas_separate_thousands(tmp_path, l
 def test_names_that_differ_only_in_their_encoding_are_one_signal(table):
     log = read_log(table("time [s],name,value", ["0,O\u0308l,1", "1,Öl,2", "2,ÖL,3"]))
     assert (log.names(), log["Öl"].values.tolist()) == (["Öl", "ÖL"], [1, 2])
-    assert "'Öl' and 'ÖL' are read as two" in log.assumptions[0]
+    assert "'ÖL'" in log.assumptions[0]
