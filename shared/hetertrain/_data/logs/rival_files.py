@@ -142,7 +142,8 @@ def _rivals(pairs: set[Pair], signal: str) -> Iterator[Pair]:
             if not _are_copies(*_at_same_times(one, two, signal), share=0):
                 yield one, two
         elif (is_dated or coincide) and _may_share_drive(one, two, is_dated):
-            if _are_copies(*(values := _at_same_times(one, two, signal)), share=0.1):
+            values = _at_same_times(one, two, signal, 0 if coincide else 2 / 3)
+            if not len(values[0]) or _are_copies(*values, share=0.1):
                 continue
             differ = is_dated and coincide and (is_generic or not _are_close(*values))
             if differ or ((is_dated or is_generic) and _are_unlike(*values)):
@@ -198,12 +199,23 @@ def _may_share_drive(one: FileSpan, two: FileSpan, is_dated: bool) -> bool:
     return is_dated or (one.numbers == two.numbers and not _DRIVE.search(own))
 
 
-def _at_same_times(one: FileSpan, two: FileSpan, signal: str) -> tuple[Samples, Samples]:
-    """Return some values of the first file, and the latest values of the second at their times."""
-    (times, values), (other_times, others) = one.samples(signal), two.samples(signal)
+def _at_same_times(
+    one: FileSpan, two: FileSpan, signal: str, share: float = 0
+) -> tuple[Samples, Samples]:
+    """Return some values of the shorter file, and the other file's values at their times.
+
+    Times in the other file's gaps are left out. Both arrays are empty unless more than a ``share``
+    of the times remains, because files of several drives may fill each other's gaps.
+    """
+    short, long = sorted((one, two), key=lambda each: each.ended - each.began)
+    (times, values), (other_times, others) = short.samples(signal), long.samples(signal)
     inside = np.flatnonzero((times >= other_times[0]) & (times <= other_times[-1]))
     inside = inside[:: len(inside) // _PROBES + 1]
-    return values[inside], others[other_times.searchsorted(times[inside] + 1e-6) - 1]
+    latest = other_times.searchsorted(times[inside] + 1e-6) - 1
+    period = np.median(np.diff(other_times[:_PROBES])) if len(other_times) > 1 else 0
+    is_shared = times[inside] - other_times[latest] <= 2.5 * max(period, long.period)
+    is_shared &= is_shared.sum() > share * len(inside)
+    return values[inside[is_shared]], others[latest[is_shared]]
 
 
 def _are_copies(one: Samples, two: Samples, share: float) -> bool:

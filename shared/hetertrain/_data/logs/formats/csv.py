@@ -112,9 +112,8 @@ class _Table:
                 if not with_leading_zeros(sample) and not column.stored.null_count:
                     return from_arrow(column.stored.cast(pa.timestamp("ns", iso[1] and "UTC")))
         if may_convert and isinstance(column, NumberColumn):
-            mark = survey.marks[index] and (
-                "," if index in survey.rewritten else survey.marks[index]
-            )
+            mark = survey.marks[index]  # Without one, ``TableValues`` judges the text.
+            mark = "," if mark and index in survey.rewritten else mark
             rows, others = column.others()
             is_plain = column.point == mark or not column.has(column.point)
             if is_plain and all(map(is_blank, others.distinct)):

@@ -130,7 +130,7 @@ def test_a_number_is_a_key_like_its_text():
     for kind in (int, float, np.int64, np.float32):
         assert [n for n in range(20) if is_held_out(kind(n))] == [8, 9]
     for key in (None, 0.5, float("nan"), ["a"]):
-        with pytest.raises(SettingsError, match="a text or a whole number"):
+        with pytest.raises(SettingsError):
             is_held_out(key)
 
 

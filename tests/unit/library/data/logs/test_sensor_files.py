@@ -109,6 +109,13 @@ def test_dated_files_of_one_folder_with_unlike_values_are_two_signals(tmp_path, 
     assert means(tmp_path, "Temp", files_are_drives=True) == [20, value]
 
 
+def test_files_whose_drives_alternate_are_all_read(tmp_path):
+    for name, days in (("short", (0, 2, 4)), ("long", (1, 3))):
+        rows = (f"{JUNE + 86_400 * day + n},{1000 * day}\n" for day in days for n in range(20))
+        (tmp_path / f"{name}.csv").write_text("time,Odometer\n" + "".join(rows))
+    assert sorted(means(tmp_path, "Odometer")) == [0, 1000, 2000, 3000, 4000]
+
+
 def test_drives_of_a_logger_whose_clock_restarts_at_one_date_are_all_read(tmp_path):
     for n in range(3):
         speeds = 50 + 30 * np.sin(np.arange(100 + 40 * n) / (5 + n))
