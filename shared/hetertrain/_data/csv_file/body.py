@@ -1,7 +1,7 @@
 """Parses the rows below a header with pyarrow, without those that a logger did not finish.
 
 pyarrow parses the file block by block, and reports the rows of another length. Those and a few
-other suspects are judged by the rules below. A block in which one is changed is parsed again.
+other suspects are judged by the rules below. pyarrow then parses the mended ones again.
 
 A last row without a line end is kept, unless it has too few cells, an open quotation mark or half a
 character, the file's size is a multiple of 4,096 bytes, or its last cell looks cut. A row that NUL
@@ -41,7 +41,7 @@ COLUMNS_MAX = 200_000
 """A flattened image of 224 x 224 pixels in three colours fits."""
 _BUFFER_BYTES = 4096
 """Buffers and disks write multiples of this."""
-_BLOCK_BYTES, _BLOCK_BYTES_PER_COLUMN = 1 << 18, 1 << 13
+_BLOCK_BYTES, _BLOCK_BYTES_PER_COLUMN = 1 << 20, 1 << 15
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +70,7 @@ class CsvBody:
         self._kept = [names[index] for index in sorted({0, *wanted, self._width - 1})]
         self._surplus = names[self._width :]
         pa = arrow()
+        self._last_name = pa.scalar(header.cells[-1], pa.string())
         self._reading = pa.csv.ReadOptions(column_names=names, use_threads=False)
         self._converting = pa.csv.ConvertOptions(
             column_types=dict.fromkeys(names, pa.string()),
@@ -79,7 +80,7 @@ class CsvBody:
             check_utf8=False,
         )
         self._line, self._num_skipped, self._num_with_nul = header.line, 0, 0
-        self._earlier: deque[bytes] = deque(maxlen=4)
+        self._earlier: deque[bytes] = deque(maxlen=2)
         """The previous blocks, for the rows above a suspect near the start of one."""
         self._lines: list[bytes] = []
         """The current block's lines. Those that were skipped are empty."""
@@ -94,7 +95,7 @@ class CsvBody:
             TableError: the rows do not fit the header.
         """
         size = min(max(_BLOCK_BYTES, _BLOCK_BYTES_PER_COLUMN * self._width), LINE_BYTES_MAX)
-        size = size // 16 if rows_min else size
+        size = size // 32 if rows_min else size
         blocks, tables, numbers = self._content.blocks(start, size), [], []
         while not tables or rows_min is None or sum(map(len, numbers)) < rows_min:
             if not (block := next(blocks, b"")) and tables:
@@ -142,36 +143,38 @@ class CsvBody:
         table, suspects = self._parse(block)
         count = len(table) + len(suspects)
         positions = np.delete(np.arange(count), suspects)
-        suspects += [*positions[self._are_suspect(table)].tolist(), *damaged]
+        suspects += [*positions[self._unusual_rows(table)].tolist(), *damaged]
         suspects += [count - 1] if block and not block.endswith(LINE_ENDS) else []
         if suspects:
-            self._lines = block.splitlines(keepends=True)
-            mended = self._lines.copy()
+            self._lines, mended = block.splitlines(keepends=True), dict[int, bytes]()
             for position in sorted(set(suspects)):
                 damage = damaged.get(position)
                 line = self._rescued(position, *damage) if damage else self._lines[position]
-                mended[position] = line.strip() and self._mended(position, line)
-                self._lines[position] = mended[position] and line
-            if (changed := b"".join(mended)) != block:
-                table, positions = self._parse(changed)[0], np.flatnonzero(list(map(len, mended)))
-            block = b"".join(self._lines)
+                if text := line.strip() and self._mended(position, line):
+                    mended[position] = text
+                self._lines[position] = text and line
+            rows = np.full(count, -1)  # For each line, its row in the two tables.
+            rows[positions], rows[suspects] = np.arange(len(table)), -1
+            rows[list(mended)] = len(table) + np.arange(len(mended))
+            table = arrow().concat_tables([table, self._parse(b"".join(mended.values()))[0]])
+            positions = np.flatnonzero(rows >= 0)
+            table, block = table.take(rows[positions]), b"".join(self._lines)
         self._line += count
         self._earlier.append(block)
         return table, positions
 
-    def _are_suspect(self, table: Any) -> Any:
-        """Tell for each row whether it may be empty, may be the header, or has surplus values."""
+    def _unusual_rows(self, table: Any) -> Any:
+        """Return the rows that may be empty, may be the header, or have surplus values."""
         compute, last = arrow().compute, table.column(self._kept[-1])
 
         def are_blank(cells: Any) -> Any:
-            return compute.utf8_is_space(cells).fill_null(True).to_numpy()
+            return compute.or_kleene(cells.is_null(), compute.utf8_is_space(cells))
 
-        found = compute.equal(last, self._header.cells[-1]).fill_null(False).to_numpy()
-        if (is_first_blank := are_blank(table.column(0))).any():
-            found = found | (is_first_blank & are_blank(last))
+        found = compute.and_(are_blank(table.column(0)), are_blank(last))
+        found = compute.or_kleene(found, compute.equal(last, self._last_name))
         for name in self._surplus:
-            found = found | ~are_blank(table.column(name))
-        return found
+            found = compute.or_kleene(found, compute.invert(are_blank(table.column(name))))
+        return compute.indices_nonzero(found.combine_chunks()).to_numpy()
 
     def _rescued(self, position: int, line: bytes, follows_long_cell: bool) -> bytes:
         """Count a damaged line, and return the whole row that follows its NUL bytes, if any."""

@@ -5,7 +5,7 @@ mark. The rules for a cell's number agree with ``float`` on all of them except t
 """
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import filterfalse, islice
@@ -23,7 +23,7 @@ _STRING_BYTES = 64
 """What Python needs for a text in a list, beside its characters."""
 _SAMPLE_CELLS = 100
 _MISSING = sorted({*MISSING, *map(str.upper, MISSING), *map(str.title, MISSING), "NaN"} - {""})
-_SWAPPED_MARKS = bytes.maketrans(b",.E", b".,e")
+_SWAPPED_MARKS = bytes.maketrans(b",.", b".,")
 
 Floats = NDArray[np.float64]
 Positions = NDArray[np.intp]
@@ -131,8 +131,18 @@ class CsvColumn:
         return found
 
     def words(self) -> str:
-        """Return a line for each of the ``others``, at least once."""
-        return _lines_of(self._labels.distinct) if self._labels else _joined(self.stored)
+        """Return a line for each of the ``others`` that may be blank or have a word."""
+        if self._labels:
+            return _lines_of(self._labels.distinct)
+        return "" if self._has_only_times() else _joined(self.stored)
+
+    def _has_only_times(self) -> bool:
+        has_words = any(each.translate(None, b"0123456789 +-./:TZ") for each in self._texts())
+        first = None if has_words or self.stored.null_count else arrow().compute.min(self.stored)
+        return first is not None and str(first)[:1].isdigit()
+
+    def _texts(self) -> Iterator[bytes]:
+        return (bytes(each.buffers()[2] or b"") for each in self.stored.chunks)
 
     def evidence(self) -> str:
         """Return lines from which ``mark_of`` and ``marks_shown`` conclude as from all cells."""
@@ -147,7 +157,7 @@ class CsvColumn:
 
     def has(self, mark: str) -> bool:
         """Tell whether a character may occur in a cell."""
-        return any(mark.encode() in bytes(each.buffers()[2] or b"") for each in self.stored.chunks)
+        return any(mark.encode() in each for each in self._texts())
 
     def numbers(self, rule: Rule) -> Floats:
         """Return what a rule gives for each cell. The caller must not change the array."""
@@ -213,12 +223,12 @@ class NumberColumn(CsvColumn):
         return values
 
 
-def with_bytes(cells: Any, change: Callable[[bytes], bytes]) -> Any:
-    """Change the bytes of a ``pyarrow.ChunkedArray`` of text, but not their number."""
+def _with_marks_swapped(cells: Any) -> Any:
+    """Swap the commas and the points in a ``pyarrow.ChunkedArray`` of text."""
     pa, chunks = arrow(), []
     for each in cells.chunks:
         *buffers, text = each.buffers()
-        buffers.append(pa.py_buffer(change(bytes(text or b""))))
+        buffers.append(pa.py_buffer(bytes(text or b"").translate(_SWAPPED_MARKS)))
         chunks.append(pa.Array.from_buffers(each.type, len(each), buffers, offset=each.offset))
     return pa.chunked_array(chunks, cells.type)
 
@@ -226,8 +236,7 @@ def with_bytes(cells: Any, change: Callable[[bytes], bytes]) -> Any:
 def _plain(cells: Any, point: Mark, *, has_gaps: bool) -> Floats:
     """Return the number of each plain cell, and NaN for the others."""
     pa, values = arrow(), None
-    if point == ",":
-        cells = with_bytes(cells, _with_points)
+    cells = _with_marks_swapped(cells) if point == "," else cells
     if not has_gaps:  # A cast that fails is slow.
         with suppress(pa.ArrowInvalid):
             values = cells.cast(pa.float64())
@@ -236,14 +245,11 @@ def _plain(cells: Any, point: Mark, *, has_gaps: bool) -> Floats:
         values = pa.chunked_array(map(_floats, cells.chunks), pa.float64())
     plain: Floats = values.to_numpy()
     is_other = np.isinf(plain)
-    if point == ",":  # Unlike "12.", "12," is no number.
-        is_other |= pa.compute.ends_with(cells, ".").fill_null(False).to_numpy()
+    if point == "," and len(whole := np.flatnonzero(plain == np.rint(plain))):
+        # Unlike "12.", "12," is no number.
+        lacks_decimals = pa.compute.match_substring_regex(cells.take(whole), r"\.([eE]|$)")
+        is_other[whole] |= lacks_decimals.to_numpy()
     return np.where(is_other, np.nan, plain) if is_other.any() else plain
-
-
-def _with_points(text: bytes) -> bytes:
-    text = text.translate(_SWAPPED_MARKS)
-    return text.replace(b".e", b",e") if b"e" in text else text  # "1,e5" is no number.
 
 
 def _floats(cells: Any) -> Any:

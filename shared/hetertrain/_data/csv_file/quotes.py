@@ -74,10 +74,12 @@ class Quotes:
         if b'"' not in block:
             return True
         data = np.frombuffer(b"\n%b\n" % block, np.uint8)
-        quotes = np.flatnonzero(data == ord('"'))
-        is_break = data == ord("\n")
-        breaks = np.flatnonzero(is_break | (data == ord("\r")) if b"\r" in block else is_break)
+        marks = np.flatnonzero(data <= ord('"'))  # One pass finds the line breaks too.
+        is_quote = (found := data[marks]) == ord('"')
+        quotes, is_break = marks[is_quote], (found == ord("\n")) | (found == ord("\r"))
         is_border = np.zeros(256, bool)
         is_border[list(b'\r\n"' + self._separator)] = True
         beside = np.append(data[quotes[::2] - 1], data[quotes[1::2] + 1])
-        return bool(is_border[beside].all() and not (np.searchsorted(quotes, breaks) % 2).any())
+        return bool(
+            is_border[beside].all() and not np.logical_xor.accumulate(is_quote)[is_break].any()
+        )

@@ -11,7 +11,6 @@ from hetertrain._data.csv_file.column import (
     Positions,
     arrow,
     column_of,
-    with_bytes,
 )
 from hetertrain._data.csv_file.numbers import mark_of, marks_shown
 from hetertrain._data.csv_file.summaries import Summaries
@@ -91,9 +90,8 @@ class ColumnSurvey:
     def texts(self, index: int) -> Any:
         """Return a CSV file's column as a ``pyarrow.ChunkedArray``, as a task is to see it."""
         stored = self.columns[index].stored
-        if index in self.rewritten:
-            return with_bytes(stored, lambda text: text.replace(b",", b"."))
-        return stored
+        is_rewritten = index in self.rewritten
+        return arrow().compute.replace_substring(stored, ",", ".") if is_rewritten else stored
 
     def rows(self) -> Iterator[Record]:
         """Yield the ``texts`` row by row, with each row's line number."""
