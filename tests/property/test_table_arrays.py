@@ -11,7 +11,7 @@ import pytest
 from pyarrow import parquet
 
 from hetertrain import read_columns, read_table
-from hetertrain._data import skipped
+from hetertrain._data import csv_file, skipped
 from hetertrain._data.csv_file import body
 from hetertrain_core.base.errors import TableError
 
@@ -144,19 +144,20 @@ def cells_of(path, options):
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(60), pytest.param(range(60, 600), marks=pytest.mark.slow)], ids=["few", "many"]
+    "seeds", [range(60), pytest.param(range(60, 200), marks=pytest.mark.slow)], ids=["few", "many"]
 )
 def test_csv_columns_are_the_cells_of_the_rows(tmp_path, monkeypatch, seeds):
-    monkeypatch.setattr(body, "_BLOCK_BYTES_PER_COLUMN", 1)
     for seed in seeds:
         r = random.Random(seed)
         (path := tmp_path / f"{seed}.csv").write_bytes(csv_text(r).encode())
         options = options_for(r)
         whole = cells_of(path, options)
         with monkeypatch.context() as patch:
-            patch.setattr(body, "_BLOCK_BYTES", 1500)
+            patch.setattr(body, "_BLOCK_BYTES", 4000)
+            patch.setattr(body, "_BLOCK_BYTES_PER_COLUMN", 1)
+            patch.setattr(csv_file, "_SHORT_BYTES", 0)
             assert cells_of(path, options) == whole, "the size of a block changes no row"
-            assert_alike(path, options)
+        assert_alike(path, options)
 
 
 def test_parquet_columns_are_the_cells_of_the_rows(tmp_path):

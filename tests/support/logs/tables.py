@@ -1,6 +1,7 @@
 """Writes one table in CSV and in Parquet."""
 
 import io
+import re
 
 import pandas as pd
 import pytest
@@ -17,6 +18,12 @@ PARSERS = ("csv", "parquet")
 def write(path, header, rows):
     path.write_text("".join(f"{each}\n" for each in (header, *rows)), encoding="utf-8")
     return path
+
+
+def line_in(error):
+    """Return the first line number that an error names, or None."""
+    found = re.search(r"line (\d+)", str(error))
+    return found and int(found[1])
 
 
 def refusal(path, signals=None):

@@ -48,8 +48,9 @@ def test_a_first_character_that_is_cut_and_appended_to_garbles_no_other(cells):
 
 @pytest.mark.parametrize("before", ["", "a,Köln\n" * 3])
 def test_a_table_that_cannot_be_decoded_is_to_be_saved_as_utf_8(cells, before):
-    with pytest.raises(TableError, match="save it as CSV in UTF-8"):
+    with pytest.raises(TableError, match="UTF-8") as raised:
         cells(f"car,x\n{before}".encode("cp1252") + "b,東京、大阪\n".encode("shift_jis"))
+    assert isinstance(raised.value.__cause__, UnicodeError)
 
 
 def test_a_comment_in_an_asian_code_page_does_not_cost_a_dbc_its_signals(tmp_path):

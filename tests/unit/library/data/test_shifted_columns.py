@@ -27,8 +27,9 @@ HEADER = "time [s],distance,volts,spare"
     ],
 )
 def test_shifted_rows_are_refused(tmp_path, read, header, rows):
-    with pytest.raises(TableError, match=r"shift.*trailing_separator"):
+    with pytest.raises(TableError, match="trailing_separator") as raised:
         read(write(tmp_path / "a.csv", header, rows))
+    assert raised.value.is_ambiguous
 
 
 @pytest.mark.parametrize("separator", ",;")

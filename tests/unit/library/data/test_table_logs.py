@@ -12,6 +12,7 @@ from pyarrow import parquet
 from hetertrain import read_log, read_trips
 from hetertrain._data.logs.formats import csv
 from hetertrain_core.base.errors import LogError, NoDataError, TableError
+from tests.support.logs.tables import line_in
 
 EPOCH = 1_767_225_600
 TIMES, SPEEDS = [n / 4 for n in range(12)], [n * 1.25 - 3 for n in range(12)]
@@ -106,8 +107,9 @@ def test_an_ambiguous_log_is_refused(read, content, reason):
 
 @pytest.mark.parametrize("signals", [None, ["x"]])
 def test_a_point_beside_decimal_commas_is_refused_whatever_is_selected(read, signals):
-    with pytest.raises(TableError, match="decimals or thousands"):
+    with pytest.raises(TableError, match="decimal=") as raised:
         read("time;x;y\n1;1.234;0,5\n2;900;1\n", signals=signals)
+    assert (raised.value.is_ambiguous, line_in(raised.value)) == (True, 2)
 
 
 def test_a_first_row_of_ones_and_text_is_no_row_of_units(read):

@@ -8,6 +8,7 @@ import pytest
 from hetertrain import read_log, read_table
 from hetertrain_core.base.errors import LogError, TableError
 from hetertrain_lab.sim.learning.dealing import deal_table
+from tests.support.logs.tables import line_in
 
 
 def number_in(folder, cell):
@@ -37,8 +38,9 @@ def test_a_grouped_number_is_read(tmp_path, cell, value):
 
 @pytest.mark.parametrize("cell", ["1 58", "12 34 56", "1.2.2024", "1.234.56", "1_588", "0 123"])
 def test_other_groups_of_digits_are_no_number(tmp_path, cell):
-    with pytest.raises(TableError, match="'x' is not a number"):
+    with pytest.raises(TableError, match="'x'") as raised:
         number_in(tmp_path, cell)
+    assert (raised.value.code, line_in(raised.value)) == ("table_invalid", 2)
 
 
 def table(folder, separator, cells, other):
@@ -112,14 +114,14 @@ def test_an_ambiguous_column_stops_no_other_and_stays_ambiguous_for_simulated_ve
     assert [row.number("other") for row in read_table(path)] == [7, 7]
     assert [row.number("x", decimal=",") for row in read_table(path)] == [18334, 18391]
     deal_table(path, "time_s", 2, tmp_path)
-    with pytest.raises(TableError, match="thousands point"):
+    with pytest.raises(TableError, match="decimal="):
         from_table(tmp_path / "vehicle-000" / "rows.csv")
 
 
 def test_only_text_in_parquet_has_thousands(tmp_path):
     frame = pd.DataFrame({"x": ["850", "1.250"], "y": [850, 1.251]})
     frame.to_parquet(path := tmp_path / "rows.parquet")
-    with pytest.raises(TableError, match="thousands point"):
+    with pytest.raises(TableError, match="decimal="):
         from_table(path)
     row = read_table(path, decimal=",")[1]
     assert (row.number("x"), row.number("y"), read_table(path)[1].number("y")) == (

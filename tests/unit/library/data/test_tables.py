@@ -1,6 +1,8 @@
 """Tables as people save them give the clean file's rows, or an error that names the cause."""
 
 import csv
+import re
+import sys
 from pathlib import Path
 
 import pandas as pd
@@ -10,9 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pyarrow import parquet
 
-from hetertrain import read_table
-from hetertrain_core.base.errors import TableError
+from hetertrain import read_columns, read_log, read_table
+from hetertrain_core.base.errors import ColumnError, SettingsError, TableError
 from hetertrain_lab.sim.learning.dealing import deal_table
+from tests.support.logs.tables import line_in
 
 CLEAN = "car,town,speed\n007,Köln,1.5\n7,NA,\n7,,-20.125\n"
 GERMAN = CLEAN.replace(",", ";").replace(".", ",")
@@ -77,30 +80,48 @@ def test_rows_are_counted_and_vehicles_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("content", "reason"),
+    ("content", "line", "is_ambiguous", "remedy"),
     [
-        ("", "is empty"),
-        (b"PK\3\4\0\0", "save it as CSV"),
-        ("car,x\né,1\n".encode() + b"\xe9,2\n", "save it as CSV"),
-        ("car,x\na,1,5\nb,2,5\n", "line 2: expected 2 cells"),
-        ("car,x\na,1\nb,2\nEnd of report\n", "line 4: expected 2 cells"),
-        ('car,x\na,"1\nb,2\n', "line 2: unbalanced"),
-        ("car;x,y\na;1,5\n", "by commas or by semicolons"),
-        ("car;x\na;1,5\nb;1.234\n", "line 3: .* decimals or thousands"),
-        ("t;x\n0.5;1,5\n1.5;1.234\n", "line 3: .* decimals or thousands"),
-        ("y;x\n1,5;1.234\n2;ERR\n3;900\n", "line 2: .* decimals or thousands"),
-        ("car;x\na;1,234\n", "line 2: 'x' may have a decimal or a thousands comma"),
-        ("car,x\na,\n", "line 2: 'x' is not a number: the value is missing, so give .* a default"),
-        ("car,x\na,NaN\n", "not a finite number"),
-        ("x,x\n1,2\n", "2 columns named 'x'"),
-        ("c\x1b,xs\n1,2\n", r"only c\\x1b, xs: did you mean xs"),
+        ("", None, False, "header"),
+        (b"PK\3\4\0\0", None, False, "UTF-8"),
+        ("car,x\né,1\n".encode() + b"\xe9,2\n", None, False, "UTF-8"),
+        ("car,x\na,1,5\nb,2,5\n", 2, False, "header_line"),
+        ("car,x\na,1\nb,2\nEnd of report\n", 4, False, "header_line"),
+        ('car,x\na,"1\nb,2\n', 2, False, "quotation"),
+        ('car,x\n"a\nb",1\nc,"2"2\nd,3\n', 4, False, "quotation"),
+        ("car;x,y\na;1,5\n", 1, True, "sep=;"),
+        ("car;x\na;1,5\nb;1.234\n", 3, True, "decimal="),
+        ("t;x\n0.5;1,5\n1.5;1.234\n", 3, True, "decimal="),
+        ("y;x\n1,5;1.234\n2;ERR\n3;900\n", 2, True, "decimal="),
+        ("car;x\na;1,234\n", 2, False, "decimal="),
+        ("car,x\na,\n", 2, False, "default"),
+        ("car,x\na,NaN\n", 2, False, "finite"),
+        ("x,x\n1,2\n", None, False, "rename"),
     ],
 )
-def test_an_unclear_table_names_the_cause(
-    tmp_path: Path, content: str | bytes, reason: str
-) -> None:
-    with pytest.raises(TableError, match=reason):
+def test_an_unclear_table_names_its_line_and_the_remedy(
+    tmp_path, content, line, is_ambiguous, remedy
+):
+    with pytest.raises(TableError, match=remedy) as raised:
         read_table(saved(tmp_path, content))[0].number("x")
+    assert (raised.value.code, raised.value.is_ambiguous) == ("table_invalid", is_ambiguous)
+    assert line_in(raised.value) == line
+
+
+def test_an_unknown_column_names_the_known_ones_without_control_characters(tmp_path):
+    with pytest.raises(ColumnError, match=r"c\\x1b, xs: .* xs"):
+        read_table(saved(tmp_path, "c\x1b,xs\n1,2\n"))[0].number("x")
+
+
+@pytest.mark.parametrize("read", [read_table, read_columns, read_log])
+@pytest.mark.parametrize("name", ["rows.csv", "rows.parquet"])
+def test_without_pyarrow_the_error_names_the_extra(tmp_path, monkeypatch, read, name):
+    (path := tmp_path / name).write_text("time_s,x\n1,2\n")
+    monkeypatch.setitem(sys.modules, "pyarrow", None)
+    monkeypatch.delitem(sys.modules, "hetertrain._data.logs.formats.parquet", raising=False)
+    with pytest.raises(SettingsError, match=r"pip install .*\[(tables|logs)\]") as raised:
+        read(path)
+    assert not isinstance(raised.value, TableError), "a reader of a folder would skip the file"
 
 
 def test_numbers_are_read_with_either_decimal_mark(tmp_path: Path) -> None:
@@ -138,7 +159,7 @@ def test_a_given_decimal_comma_makes_points_separate_thousands(tmp_path):
     assert (first["day"], first.number("bar"), first.number("km")) == ("01.02.2026", 2.48, 18334)
     assert (second.number("bar"), second.number("km")) == (1.234, -1018334)
     assert first.number("km", decimal=".") == 18.334
-    with pytest.raises(TableError, match="decimal must be"):
+    with pytest.raises(TableError, match="decimal"):
         read_table(path, decimal="comma")
 
 
@@ -165,8 +186,9 @@ def row_with(folder, column):
 def test_a_default_hides_no_column_with_another_unit_or_spelling(tmp_path, name, column):
     row = row_with(tmp_path, column)
     for _ in range(2):
-        with pytest.raises(TableError, match="which the default would hide"):
+        with pytest.raises(TableError, match=re.escape(repr(column))) as raised:
             row.number(name, 15)
+        assert raised.value.code == "table_invalid"
 
 
 @pytest.mark.parametrize(
@@ -192,4 +214,4 @@ def test_a_default_beside_a_merely_similar_column_warns_once(
 ):
     row = row_with(tmp_path, column)
     assert [row.number(name, -1), row.number(name, -1)] == [-1, -1]
-    assert sum("did you mean" in str(each.message) for each in recwarn) == count
+    assert [column in str(each.message) for each in recwarn] == [True] * count

@@ -5,16 +5,19 @@ import csv
 import gzip
 import io
 import lzma
+import zlib
 
 import pandas as pd
 import pytest
 import zstandard
 
-from hetertrain import read_table
+from hetertrain import read_columns, read_table
+from hetertrain._data.csv_file import body
 from hetertrain._data.csv_file.content import read_content
 from hetertrain._data.skipped import listening
 from hetertrain_core.base.errors import TableError
 from hetertrain_lab.trial.data import from_table
+from tests.support.logs.tables import line_in
 
 HEADER = ["time", "town", "speed", "litres"]
 ROWS = [[f"{100 + n}.5", "Köln €", f"{n * 7.3:.1f}", f"{n * 0.97:.2f}"] for n in range(24)]
@@ -116,8 +119,32 @@ def test_a_row_that_lost_its_start_is_skipped(read):
 
 
 def test_many_malformed_rows_are_an_error(read):
-    with pytest.raises(TableError, match="line 3: expected 2 cells"):
+    with pytest.raises(TableError) as raised:
         read("car,x\n" + "a,1\nb,2,5\nc,3\n" * 5)
+    assert (raised.value.code, line_in(raised.value)) == ("table_invalid", 3)
+
+
+@pytest.mark.parametrize(
+    ("damage", "num_lost"),
+    [("15", 0), ('1500,"to\n', 0), ("1500,to\0\0\n", 0), ("1500,town,1", 1), ('1500,"to', 1)],
+)
+def test_damage_in_a_long_file_costs_its_row_and_moves_no_line_number(
+    tmp_path, monkeypatch, damage, num_lost
+):
+    monkeypatch.setattr(body, "_BLOCK_BYTES", 4000)
+    monkeypatch.setattr(body, "_BLOCK_BYTES_PER_COLUMN", 1)
+    rows = [f"{1000 + n},town,{n}.5\n" for n in range(1000)]
+    rows[500], rows[-1] = damage + "\n" * damage.isdigit(), "1999,town,ERR\n"
+    (path := tmp_path / "rows.csv").write_text("time,road,x\n" + "".join(rows))
+    reports = []
+    with listening(reports.append):
+        table = read_columns(path)
+    assert table[:-1].numbers("x").tolist() == [
+        n + 0.5 for n in range(999) if n not in range(500, 501 + num_lost)
+    ]
+    with pytest.raises(TableError) as raised:
+        table.numbers("x")
+    assert (reports[0].rows, line_in(raised.value)) == (1, 1001 - num_lost)
 
 
 @pytest.mark.variations
@@ -140,8 +167,9 @@ def test_a_corrupt_member_gives_no_rows(read):
     members = [bytearray(gzip.compress(each, 0)) for each in (BEFORE, ROW, AFTER)]
     members[1][-10] ^= 1
     assert read(b"".join(members), "rows.csv.gz") == (ROWS[:10] + ROWS[11:], 1)
-    with pytest.raises(TableError, match="cannot read"):
+    with pytest.raises(TableError) as raised:
         read(members[1], "rows.csv.gz")
+    assert isinstance(raised.value.__cause__, zlib.error)
 
 
 @pytest.mark.parametrize("name", ["rows.csv.gz", "rows.zip", "rows.tar.gz"])
@@ -149,7 +177,7 @@ def test_a_corrupt_member_gives_no_rows(read):
 def test_a_table_that_expands_too_much_is_refused_as_a_log_only(tmp_path, monkeypatch, name):
     monkeypatch.setattr("hetertrain._data.csv_file.content.EXPANDED_BYTES_FREE", 1000)
     pd.DataFrame({"x": [1] * 100_000}).to_csv(tmp_path / name, index=False)
-    with pytest.raises(TableError, match="unpacks to more than"):
+    with pytest.raises(TableError, match="unpack it"):
         read_content(tmp_path / name, 1 << 30)
     assert len(read_table(tmp_path / name)) == 100_000
 
