@@ -41,7 +41,7 @@ COLUMNS_MAX = 200_000
 """A flattened image of 224 x 224 pixels in three colours fits."""
 _BUFFER_BYTES = 4096
 """Buffers and disks write multiples of this."""
-_BLOCK_BYTES, _BLOCK_BYTES_PER_COLUMN = 1 << 20, 1 << 15
+_BLOCK_BYTES, _BLOCK_BYTES_PER_COLUMN = 1 << 19, 1 << 14
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ class CsvBody:
             TableError: the rows do not fit the header.
         """
         size = min(max(_BLOCK_BYTES, _BLOCK_BYTES_PER_COLUMN * self._width), LINE_BYTES_MAX)
-        size = size // 32 if rows_min else size
+        size = size // 16 if rows_min else size
         blocks, tables, numbers = self._content.blocks(start, size), [], []
         while not tables or rows_min is None or sum(map(len, numbers)) < rows_min:
             if not (block := next(blocks, b"")) and tables:

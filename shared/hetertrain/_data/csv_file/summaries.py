@@ -101,6 +101,8 @@ class Summaries:
             for index, (first, last) in self._ends.items()
             if is_unusual or begins_with_sum(first) or begins_with_sum(last[::-1])
         ]
+        if not columns:
+            return
         totals = (row for row in self._candidates if self._named[row] and self._is_at_end(row))
         rows = np.flatnonzero(~self._mask(totals))
         for step in (1, -1):
