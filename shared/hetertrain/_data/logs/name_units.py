@@ -23,6 +23,7 @@ _WORD_START = re.compile(
 _UNCLEAR_START = re.compile(
     rf"{_WORD_START.pattern}|(?<=\d)(?=[^\W\d_])|(?<=[A-Z])(?=[A-Z][a-z])"
     r"|(?i:(?=(?:ft?ps|psi|[hk]pa|mbar|deg[cf]|kwh?|rpm|knots|kts|km)$))"
+    r"|(?i:(?:(?<=speed)|(?<=spd|vel|alt)|(?<=dist|temp)|(?<=accel))(?=[a-z]))"
 )
 """Further places, as in ``Temp1F`` and ``OILPSI``, where only the requested quantity is sought."""
 _END = re.compile(rf"{_SEPARATOR}+|(?<=[^\W\d_])(?=\d)")
@@ -47,7 +48,7 @@ _OTHER_LABELS |= {"g": "f|h", "v": "u", "w": "u", "min": "max|mean|avg", "in": "
 _QUALIFIER = re.compile(r"|\d+|[xyz]|avg|mean|min|max|raw|filt\w*")
 """What may follow even a unit that is also a word, as in ``accel_g_x``."""
 _DENOMINATOR = re.compile(r".*\b(per \S+|(k?wh|m?l|k?g|100) (km|miles?|kwh))")
-_UNCONVERTED = re.compile(r"\b(gal|gallons?|mpg|gp[hm])$")
+_UNCONVERTED = re.compile(r"(?<![a-z])(gal|gallons?|mpg|gp[hm])(?= ?\d*$)")
 _WORDS_MAX = 4
 """The longest spelling of a unit, such as ``meters per second squared``."""
 
@@ -127,8 +128,10 @@ def _readings(log: Log, name: str, wanted: str) -> tuple[list[str], bool]:
                 is_joined = ending not in clear or name[end : end + 1].isdigit()
                 may_mislead = is_joined or _DOUBTFUL.fullmatch(_words(name[:end]))
                 is_doubtful = is_word and ending.isalpha() and may_mislead
-                # The unit in ``time_to_10_km_sign`` belongs to the number.
-                return found, is_whole and not is_doubtful and not (rest and stem[-1:].isdigit())
+                # The unit in ``time_to_10_km_sign`` or ``stop_100km`` belongs to the number.
+                number = r"\d$" if rest else r" \d+$"
+                is_amount = (rest or is_joined) and re.search(number, stem)
+                return found, is_whole and not is_doubtful and not is_amount
             if unit and not is_word:
                 break
     return [], False

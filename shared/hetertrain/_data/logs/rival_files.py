@@ -92,10 +92,8 @@ class FileSpan:
     def before(self, place: int) -> str:
         """Return the word before a term of the same name, as ``can`` in ``can1``, or no text."""
         previous, term = self.terms[place - 1], self.terms[place]
-        is_apart = (
-            not place or previous["number"] or "/" in self.name[previous.end() : term.start()]
-        )
-        return "" if is_apart else previous[0].casefold()
+        gap = self.name[previous.end() : term.start()]
+        return "" if not place or previous["number"] or "/" in gap else previous[0].casefold()
 
 
 Pair = tuple[FileSpan, FileSpan]
@@ -123,8 +121,13 @@ def is_other_sensor(words: set[str]) -> bool:
 
 def _neighbours(files: Sequence[FileSpan]) -> set[Pair]:
     """Pair the files that are close in one of several orders, which bounds the cost."""
+    orders: tuple[Callable[[FileSpan], object], ...] = (
+        lambda each: dirname(each.name),
+        lambda each: basename(each.name),
+        lambda each: each.numbers,
+    )
     pairs = set[Pair]()
-    for order in (lambda e: dirname(e.name), lambda e: basename(e.name), lambda e: e.numbers):
+    for order in orders:
         ordered = sorted(files, key=lambda e: (order(e), round(e.began / 10), e.ended, e.name))
         for place, one in enumerate(ordered, 1):
             for two in ordered[place : place + _NEIGHBOURS]:
@@ -189,9 +192,8 @@ def _name_sensors(one: FileSpan, two: FileSpan) -> bool:
 
 def _may_share_drive(one: FileSpan, two: FileSpan, is_dated: bool) -> bool:
     """Rule out other folders, names such as ``car_a`` and ``car_b``, and numbered undated files."""
-    if dirname(one.name) != dirname(two.name) or _SERIAL.fullmatch(
-        basename(split_name(one.name)[0])
-    ):
+    stem = basename(split_name(one.name)[0])
+    if dirname(one.name) != dirname(two.name) or _SERIAL.fullmatch(stem):
         return False
     own = ",".join(f"{one.before(n)} {one.terms[n][0].casefold()}" for n in one.own_terms(two))
     if _VEHICLE.search(own) or (one.words, one.numbers) == (two.words, two.numbers):

@@ -44,7 +44,9 @@ class Cells(NamedTuple):
     numbers: NumericColumn
     """For a cell such as ``13.5 V``, the number before the suffix."""
     written: CodedCells | None = None
+    """The column's text, unless the file stores numbers."""
     suffixes: CodedCells | None = None
+    """What follows each cell's number, such as ``V``."""
 
 
 class TableValues:
@@ -158,9 +160,9 @@ class TableValues:
                 f"The cells of {name!r} state other units, and are converted to {target}."
             )
         factors, offsets = np.array([scales.get(n, (1, 0)) for n in cells.suffixes.distinct]).T
-        is_invalid = np.isnan(factors)[codes] | (
-            False if numbers.is_invalid is None else numbers.is_invalid
-        )
+        is_invalid = np.isnan(factors)[codes]
+        if numbers.is_invalid is not None:
+            is_invalid |= numbers.is_invalid
         values = numbers.values * factors[codes] + offsets[codes]
         return replace(numbers, values=values, is_invalid=is_invalid), target or unit
 

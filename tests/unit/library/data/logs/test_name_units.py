@@ -35,7 +35,10 @@ CONVERTED = {
     ("km/h", MPH): "MPH|speed.mph|Speed, mph|speedMph|Speed..mph.|Speed_mph_|Speed {mph}|"
     "speed_miles_per_hour|speed_mph_avg|Speed [mph] GPS|Speed (mph).1|[mph] Speed|speed_l_mph|"
     "windspeedmph|SpeedMPH1",
-    ("km/h", 180): "speed_m_s|speed_ms|Speed m/s|v_mps|speed_m_per_s|Speed meters per second",
+    (
+        "km/h",
+        180,
+    ): "speed_m_s|speed_ms|Speed m/s|v_mps|speedmps|speed_m_per_s|Speed meters per second",
     ("m/s^2", G): "accel_g|accelG|Lateral G|accel_g_x",
     ("g", 50 / 9.80665): "accel_m_s2|accel_ms2|Accel m/s²|ax_mps2|Accel m/s^2",
     ("km", 0.05): "dist_m|dist_c_m|Distance Meters",
@@ -131,6 +134,9 @@ def test_a_label_or_the_requested_unit_changes_nothing(tmp_path, names, unit):
         ("Temp1F", "°C", "°F", 10),
         ("temp_12f", "°C", "°F", 10),
         ("TempF1", "°C", "°F", 10),
+        ("stop_100km", "m", "km", 50_000),
+        ("altft", "m", "ft", 15.24),
+        ("fuel_gal1", "l", "ml", 0.05),
         ("Cell1V", "mV", "V", 50_000),
         ("speedfps", "m/s", "ft/s", 15.24),
         ("Cell A", "mA", "A", 50_000),
