@@ -95,8 +95,8 @@ class CsvBody:
             TableError: the rows do not fit the header.
         """
         size = min(max(_BLOCK_BYTES, _BLOCK_BYTES_PER_COLUMN * self._width), LINE_BYTES_MAX)
-        size = size // 16 if rows_min else size
-        blocks, tables, numbers = self._content.blocks(start, size), [], []
+        size = size // 16 if rows_min else size  # A sample needs few bytes.
+        blocks, tables, numbers = self._content.blocks(start, size), list[Any](), list[Any]()
         while not tables or rows_min is None or sum(map(len, numbers)) < rows_min:
             if not (block := next(blocks, b"")) and tables:
                 break
@@ -118,7 +118,7 @@ class CsvBody:
 
     def _parse(self, block: bytes) -> tuple[Any, list[int]]:
         """Return a block's rows of the usual length, and the positions of its other lines."""
-        pa, others = arrow(), []
+        pa, others = arrow(), list[int]()
 
         def skip(row: Any) -> str:
             others.append(row.number - 1)

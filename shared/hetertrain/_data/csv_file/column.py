@@ -134,7 +134,7 @@ class CsvColumn:
         """Return a line for each of the ``others`` that may be blank or have a word."""
         if self._labels:
             return _lines_of(self._labels.distinct)
-        return "" if self._has_only_times() else _joined(self.stored)
+        return self.cells(0, 1)[0] if self._has_only_times() else _joined(self.stored)
 
     def _has_only_times(self) -> bool:
         has_words = any(each.translate(None, b"0123456789 +-./:TZ") for each in self._texts())

@@ -1,7 +1,6 @@
 """Joins the sections of a file whose logger restarted with other columns, as Torque does."""
 
 import csv
-from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise
 
@@ -31,14 +30,16 @@ def join_sections(file: CsvFile) -> tuple[FileText, int] | None:
     pa, path, lines = arrow(), file.content.path, list(file.content.lines())
     tables, num_skipped, names = [], 0, dict[str, str]()
     for header, stop in zip(headers, [*(h.line - 1 for h in headers[1:]), None], strict=True):
-        section = FileText.of(path, b"".join(lines[header.line : stop]))
+        own = lines[header.line : stop]  # A title, which has no separator, may precede a header.
+        titles = {line for line in own if file.separator.encode() not in line and line.strip()}
+        section = FileText.of(path, b"".join(b" \n" if line in titles else line for line in own))
         shifts = Shifts(header.cells, [], is_trailing=True)
         rows = CsvBody(section, header, shifts, range(len(header.cells))).read(0)
-        counts = Counter[str]()  # A number tells equal names apart.
-        keys = [f"{counts.update([name]) or counts[name]} {name}" for name in header.cells]
-        names |= zip(keys, header.cells, strict=True)
+        cells = header.cells  # A number tells equal names apart.
+        keys = [f"{cells[:index].count(name)} {name}" for index, name in enumerate(cells)]
+        names |= zip(keys, cells, strict=True)
         tables.append(rows.table.rename_columns(keys))
-        num_skipped += rows.num_skipped
+        num_skipped += rows.num_skipped + sum(line in titles for line in own)
     if len(lines) * len(names) > max(EXPANDED_BYTES_FREE, _GROWTH_MAX * file.content.size):
         raise LogError("its columns change too much: split it at its headers")
     table = pa.concat_tables(tables, promote_options="default").rename_columns([*names.values()])
@@ -53,7 +54,8 @@ def _headers(file: CsvFile) -> Iterator[HeaderRow]:
     first = file.columns[0].encode()
     if not first or not is_units_row([file.columns[0]]):
         return
-    if sum(block.count(first) for block in file.content.blocks(0, 1 << 18)) < 2:
+    blocks = file.content.blocks(0, 1 << 18)  # Looking for one letter is many times as fast.
+    if sum(block.count(first) for block in blocks if first[:1] in block) < 2:
         return
     for number, (line, below) in enumerate(pairwise(file.content.lines()), 1):
         if (

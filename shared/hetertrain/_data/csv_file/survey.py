@@ -111,9 +111,8 @@ class ColumnSurvey:
 
         Otherwise, rows that have a time are samples, even those of a signal named "total".
         """
-        if not self.has_unusual_end:
+        if not len(self.lines) or not (found := Summaries(self.columns, self.marks)).unusual_ends:
             return set()
-        found = Summaries(self.columns, self.marks)
         found.judge()
         return found.proven if found.proven & found.unusual_ends else set()
 
