@@ -15,6 +15,8 @@ from hetertrain._data import csv_file, skipped
 from hetertrain._data.csv_file import body
 from hetertrain_core.base.errors import TableError
 
+pytestmark = pytest.mark.filterwarnings("ignore:.*hold words")
+
 STYLES = [
     lambda r, n: str(n),
     lambda r, n: str(1000 + 7 * n),

@@ -116,6 +116,12 @@ def test_a_first_row_of_ones_and_text_is_no_row_of_units(read):
     assert read("time [s],name,value\n1,x,1\n2,x,5\n")["x"].values.tolist() == [1, 5]
 
 
+def test_a_title_above_a_changed_header_is_skipped(read):
+    log = read("time_s,a,b\n1,1,5\n2,2,6\nRestarted\ntime_s,b,c\n3,7,1\n4,8,2\n")
+    assert (log["b"].values.tolist(), log["c"].times.tolist()) == ([5, 6, 7, 8], [3, 4])
+    assert log.skipped_rows == 1
+
+
 def test_a_rare_signal_is_split_where_the_time_jumps_back(read, tmp_path):
     read("time [s],a,b\n10,1,7\n11,2,7\n0,3,\n1,4,\n")
     (trip,) = read_trips(tmp_path, ["a", "b"], rate=1)
