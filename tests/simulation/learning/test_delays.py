@@ -72,6 +72,7 @@ def test_least_squares_converges_in_any_fleet_at_any_round_trip(seed: int) -> No
         pytest.param(
             changed(far(gateways=1, seconds=120), vehicles={"loss": 0.05, "reordering": 0.2}),
             id="lost messages",
+            marks=pytest.mark.soak,
         ),
         pytest.param(far(sync={"max_lag": 1}), id="refused updates"),
         pytest.param(far(sync={"pace_steps": 5}), id="pace in steps", marks=pytest.mark.soak),

@@ -184,7 +184,9 @@ def test_the_last_version_of_a_short_job_is_evaluated(make):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("policy", ["sap", "fedavg", "fedbuff"])
+@pytest.mark.parametrize(
+    "policy", ["sap", "fedavg", pytest.param("fedbuff", marks=pytest.mark.soak)]
+)
 def test_history_names_new_parameters_only_once_nodes_train_with_them(make, policy):
     fleet = make(policy=policy)
     run(fleet, 20, *fleet.processes)

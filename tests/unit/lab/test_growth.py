@@ -68,6 +68,7 @@ def test_augmented_rows_of_such_a_split_get_no_warning(split, warnings_of):
     assert warnings_of(split, AUGMENTED) == []
 
 
+@pytest.mark.forks_tasks
 @pytest.mark.slow
 def test_a_trial_over_days_warns_of_it(tmp_path):
     task = write_task(tmp_path, BY_TORCH)

@@ -123,6 +123,7 @@ def test_a_shadow_is_judged_by_more_than_two_vehicles(fleet, watch, values, verd
     assert (cloud.show(2)["shadow"]["verdict"], cloud.show(2)["canary"]) == (verdict, None)
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("rule", ["disagreement >= 0.2 for 1h", "disagreement <= current for 1h"])
 @pytest.mark.parametrize("is_own", [False, True])

@@ -134,7 +134,9 @@ def test_a_function_gives_training_counting_and_evaluation_the_same_split(librar
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("place", ["data", "data module", "module"])
+@pytest.mark.parametrize(
+    "place", ["data", "data module", pytest.param("module", marks=pytest.mark.soak)]
+)
 def test_a_lightning_task_keeps_its_split_and_reshuffles(place, tmp_path):
     lightning, seen = pytest.importorskip("lightning.pytorch"), []
 

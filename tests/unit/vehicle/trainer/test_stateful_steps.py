@@ -206,6 +206,7 @@ def test_the_example_that_a_scaler_would_hide_is_left_out_and_the_scale_stays():
     assert trainer.task.tools["scaler"].get_scale() == Scaled.scale
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("task", [Scaled, FusedAndAccumulating])
 @pytest.mark.parametrize("target", [1.0, 1e6])

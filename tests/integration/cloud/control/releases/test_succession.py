@@ -242,6 +242,7 @@ def test_a_group_that_gets_worse_is_named_and_can_block_the_release(jobs):
     assert made["worse_groups"] == ["region=south"]
 
 
+@pytest.mark.combinations
 @pytest.mark.variations
 @pytest.mark.parametrize("is_rolled_back", [False, True])
 @pytest.mark.parametrize("answer", [None, "y\n"])

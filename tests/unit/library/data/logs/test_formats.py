@@ -80,6 +80,7 @@ def test_raw_frames_ask_for_a_database_and_list_their_signals(tmp_path, dbc, suf
     assert listed == [("Speed", "km/h", 0), ("Last", "", 0)]
 
 
+@pytest.mark.combinations
 @pytest.mark.parametrize("padding", [0, 4096])
 @pytest.mark.parametrize("suffix", [*SUFFIXES, ".log.gz"])
 @pytest.mark.slow
