@@ -51,7 +51,7 @@ def tabs_through(page: Page, num_max: int) -> list[str]:
     return page.evaluate("window.reached")
 
 
-def severe_violations(page: Page, **options: object) -> list[tuple[str, list[str]]]:
+def severe_violations(page: Page) -> list[tuple[str, list[str]]]:
     """Return what axe finds that keeps somebody from using a page: its rules, and where."""
     if not page.evaluate("'axe' in window"):
         # Playwright's own evaluation would wrap and serialise the large script first.
@@ -60,7 +60,7 @@ def severe_violations(page: Page, **options: object) -> list[tuple[str, list[str
         session.detach()
     return [
         (each["id"], [node["html"][:200] for node in each["nodes"]][:3])
-        for each in page.evaluate(VIOLATIONS, AXE | options)
+        for each in page.evaluate(VIOLATIONS, AXE)
         if each["impact"] in SEVERE
     ]
 
@@ -79,7 +79,7 @@ def test_a_screen_is_for_keyboards_and_screen_readers_in_both_colours_and_fits_a
     assert not severe_violations(page)
     page.get_by_role("button", name="Dark colours").click()
     until(page, lambda: page.evaluate(IS_DARK), "the dark colours")
-    assert not severe_violations(page, runOnly=["cat.color"])
+    assert not severe_violations(page)
 
     page.set_viewport_size({"width": PHONE[0], "height": PHONE[1]})
     assert page.evaluate("document.documentElement.scrollWidth") <= PHONE[0]
