@@ -1,7 +1,6 @@
 """``hetertrain.read_columns``: the columns of a CSV or Parquet file as arrays, for tasks."""
 
 import math
-import re
 import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -15,6 +14,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from hetertrain._data.csv_file.cells import Mark
 from hetertrain._data.csv_file.column import CodedCells, CsvColumn, Floats, Positions
+from hetertrain._data.csv_file.numbers import TWO_WAYS
 from hetertrain._data.csv_file.survey import Choice
 from hetertrain._data.logs.split import falls_in_share, standard_key
 from hetertrain._data.notations import is_frequent, notation_fault
@@ -35,8 +35,6 @@ KEYS_MAX = 2_000_000
 """The most distinct keys in a column of ``is_held_out``, which hashes each of them."""
 _SPLITS_MAX = 8
 """A table keeps so many masks of ``is_held_out`` between calls."""
-_GROUPED = re.compile(r"\s*[1-9]\d{0,2}(?:[.,' \xa0\u202f]\d{3}){1,2}(?:[.,]0+)?\s*")
-"""A key that may be a number with thousands, which only its column can tell."""
 
 Names = str | Iterable[str]
 Default = float | Mapping[str, float] | None
@@ -228,7 +226,8 @@ class Table:
             A mask of the shape ``(rows,)``.
 
         Raises:
-            TableError: the column has more than 2 million distinct keys.
+            TableError: the column has more than 2 million distinct keys, or an ambiguous one such
+                as ``1.250``, which needs ``decimal``.
         """
         return self._of_rows(self._source.split(self._source.columns.index(name), share)).copy()
 
@@ -380,14 +379,22 @@ class _Source:
         return mask
 
     def _key(self, index: int, cell: str) -> str:
-        if not _GROUPED.fullmatch(cell) or isinstance(self._cells[index], TypedColumn):
+        """Return a key's usual spelling. Only its column can tell what ``1.250`` means."""
+        if not TWO_WAYS.fullmatch(cell) or isinstance(self._cells[index], TypedColumn):
             return standard_key(cell)
-        return _text(value) if math.isfinite(value := self._number(index, cell)) else cell.strip()
+        if math.isinf(value := self._number(index, cell)):
+            keys = self.coded(index)
+            row = int((keys.codes == keys.distinct.index(cell)).argmax())
+            self.explain(row, self.columns.names[index], None)
+        return _text(value)
 
 
 def _text(cell: object) -> str:
     if isinstance(cell, float):
         return str(int(cell)) if cell.is_integer() else str(cell)
+    if isinstance(cell, bytes):  # Some writers of Parquet do not mark their text as such.
+        with suppress(UnicodeDecodeError):
+            return cell.decode()
     return "" if cell is None else str(cell)
 
 

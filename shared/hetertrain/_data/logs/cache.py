@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from hetertrain._data.logs import cache_files
 from hetertrain._data.logs.log import Rows
 
-FORMAT = 10
+FORMAT = 11
 """Raise it when a file would be decoded differently."""
 FREE_BYTES_MIN = 256 << 20
 """The cache leaves this much of a disk to others."""

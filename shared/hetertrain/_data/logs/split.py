@@ -8,6 +8,7 @@ from decimal import Decimal
 from numbers import Real
 
 from hetertrain._data.csv_file.cells import is_blank
+from hetertrain._data.csv_file.numbers import parse_number
 from hetertrain_core.base.errors import SettingsError
 
 DATED_SECONDS = 1e9
@@ -16,10 +17,15 @@ _ROTATION = re.compile(r"(\.\d+)?(\.gz|\.bz2|\.xz|\.zst)?$")
 _RECORDING = re.compile(r"(?:.*/)?(\d{8})-(\d{8}T\d{6}Z)\.csv\.gz")
 _RECORDING_KEY = re.compile(r"recording #(\d{8})")
 _GOLDEN_RATIO = (5**0.5 - 1) / 2
-_NUMBER = re.compile(r"[+-]?(?:0|[1-9]\d*)(?:\.\d+|,(?!\d{3}$)\d+)?(?:[eE][+-]\d\d)?")
-"""Leading zeros and an exponent without a sign mark an identifier, such as 007 or 12e3."""
+_NUMBER = re.compile(
+    r"[+\N{MINUS SIGN}-]?(?![1-9]\d{0,2},\d{3}$|\d+[eE]\d)(?:0|[1-9]\d*|(?=\.\d))"
+    r"(?:\.\d*|,\d+)?(?:[eE](?:[+-]0?\d\d|\d\d?))?"
+)
+"""Identifiers such as 007 and 12e3 are no numbers, and 1,250 may be either of two."""
+_GROUPED = re.compile(r"(?!(?:\d+\.){3}\d+$)[1-9]\d{0,2}(?:[.,'\u2019\s]\d{3}){1,3}(?:[.,]0+)?")
+"""A whole number with thousands. Four groups between points are more likely an IP address."""
 _ISO_TIME = re.compile(
-    r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d(?::\d\d(?:\.\d{1,6}0*)?)?(?:Z|[+-]\d\d(?::?\d\d)?)?"
+    r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d(?::\d\d(?:[.,]\d{1,6}0*)?)?(?:Z| UTC| ?[+-]\d\d(?::?\d\d)?)?"
 )
 
 
@@ -58,14 +64,18 @@ def standard_key(text: str) -> str:
     if is_blank(text := text.strip()):
         return ""
     if not text.isdecimal() and _NUMBER.fullmatch(text):
-        whole, _, rest = text.replace(",", ".").removeprefix("+").partition(".")
-        if rest.strip("0") or "e" in whole.lower():
-            number = float(text.replace(",", "."))
+        text = text.replace(",", ".").replace("\N{MINUS SIGN}", "-").removeprefix("+")
+        whole, _, rest = text.partition(".")
+        if rest.strip("0") or not whole.lstrip("-").isdecimal():
+            number = float(text)
             return str(int(number) if number.is_integer() else number)
         return "0" if whole == "-0" else whole  # A float would round a long identifier.
-    if _ISO_TIME.fullmatch(text):
-        with suppress(ValueError):
-            return str(datetime.fromisoformat(text)).removesuffix(" 00:00:00")
+    with suppress(ValueError):
+        if _GROUPED.fullmatch(text):
+            return str(parse_number(text, "," if text.count(".") > 1 else None)).removesuffix(".0")
+        if _ISO_TIME.fullmatch(text):
+            moment = datetime.fromisoformat(re.sub(" (?=[+-])", "", text.replace(" UTC", "Z")))
+            return str(moment).removesuffix(" 00:00:00")
     return text
 
 

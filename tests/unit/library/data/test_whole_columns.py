@@ -17,6 +17,7 @@ pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 
 NOTATIONS = ["1.250", "980 kg", "1.2t", "45%", "$12", "12,50 €", "EUR 12", "<0.5", "1.2k", "0x1F"]
 NOTATIONS += ["1,23,456", "1_000", "[1.5]", "np.float64(1.5)", "1:30", "01. Mai", "12 Stk", "1.5D3"]
+NOTATIONS += ["####", "<LOD", "<1E-05", "> 250 km/h", "01.05.2026", "2026-05-01", "\N{EN DASH}12"]
 DAMAGE = ["ERR", "inf", "?", "12.3.4", "4#.1", "4O.2", "12x", "12A", "1e999", "#DIV/0!", "--"]
 
 
@@ -59,6 +60,27 @@ def test_an_unknown_notation_shows_by_its_frequency(tmp_path, cells):
     for read in (read_columns(path).has_numbers, lambda name: read_log(path, [name])):
         with pytest.raises(TableError, match="'load'"):
             read("load")
+
+
+@pytest.mark.parametrize("form", ["{}+", "ca. {}", "{},-", "1h{}", "Mai {}", "{}.5mpg", "1 {}/64"])
+def test_three_cells_of_one_form_show_a_notation(tmp_path, form):
+    with pytest.raises(TableError, match="line 12: 'load'"):
+        read_columns(loads(tmp_path, list(map(form.format, (12, 13, 14))))).has_numbers("load")
+
+
+@pytest.mark.parametrize("form", ["{}.3.4", "{}-1.5", "{}Booting", "{}\xff\xff", "{}\x1a", "m/s2"])
+def test_three_power_cuts_are_no_notation(tmp_path, form):
+    path = loads(tmp_path, list(map(form.format, (12, 13, 14))))
+    assert read_columns(path).has_numbers("load").sum() == 97
+
+
+@pytest.mark.parametrize(
+    "cell", ["#DIV/0!", "Err:502", "ERR 5", "I2C error", "E01", "1.#QNAN", "-1.#IND"]
+)
+def test_an_error_code_is_a_word_although_it_has_digits(tmp_path, cell):
+    with pytest.warns(UserWarning, match="'load'"):
+        assert read_columns(path := loads(tmp_path, [cell] * 20)).has_numbers("load").sum() == 80
+    assert read_log(path, ["load"]).skipped_cells == 20
 
 
 def test_a_long_log_may_have_damage_that_looks_like_a_notation(tmp_path):
@@ -118,7 +140,19 @@ def sides(folder, keys, **options):
 
 
 @pytest.mark.parametrize(
-    "form", ["{}", "-{}", "{}.5", "00{}", "trip {}", "trip-{}.0", "{}e3", "{}/6/2026", "20{}-06-01"]
+    "form",
+    [
+        "{}",
+        "-{}",
+        "{}.5",
+        "00{}",
+        "trip {}",
+        "trip-{}.0",
+        "{}e3",
+        "{}/6/2026",
+        "20{}-06-01",
+        "192.168.100.1{}",
+    ],
 )
 def test_a_key_in_its_usual_spelling_keeps_its_side(tmp_path, form):
     keys = [form.format(n) for n in range(10, 70)]
@@ -129,6 +163,11 @@ def test_a_key_in_its_usual_spelling_keeps_its_side(tmp_path, form):
     ("usual", "others"),
     [
         ("{}", ["{}.0", " {}", "{} ", "+{}", "{}.00", "{},0", "{}.000000000000000000e+00"]),
+        ("{}", ["{}.", "{}.000000e+000"]),
+        ("{}00", ["{}00,000", "{}.0E2"]),
+        ("{}000", ["{} 000", "{}'000", "{},000.00"]),
+        ("-{}", ["\N{MINUS SIGN}{}"]),
+        ("0.{}1", [".{}1", "0,{}1"]),
         ("{}00000", ["{}e+05"]),
         ("{}.5", ["{}.50", "{},5"]),
         ("1234567890123456789{}", ["1234567890123456789{}.0"]),
@@ -136,6 +175,7 @@ def test_a_key_in_its_usual_spelling_keeps_its_side(tmp_path, form):
         ("20{}-06-01", ["20{}-06-01 00:00:00", "20{}-06-01T00:00:00.000000000"]),
         ("20{}-06-01 08:00:00", ["20{}-06-01T08:00", "20{}-06-01 08:00:00.000"]),
         ("20{}-06-01 08:00:00+00:00", ["20{}-06-01T08:00:00Z", "20{}-06-01 08:00:00+0000"]),
+        ("20{}-06-01 08:00:00+00:00", ["20{}-06-01 08:00:00 UTC", "20{}-06-01 08:00:00,0 +0000"]),
     ],
 )
 def test_another_spelling_of_a_key_has_the_side_of_the_usual_one(tmp_path, usual, others):
@@ -145,9 +185,17 @@ def test_another_spelling_of_a_key_has_the_side_of_the_usual_one(tmp_path, usual
         assert sides(tmp_path, keys) == list(map(is_held_out, keys)) == right
 
 
-@pytest.mark.parametrize(("mark", "decimal"), [(".", ","), (",", "."), (" ", None), ("'", None)])
-def test_a_key_may_have_thousands(tmp_path, mark, decimal):
-    numbers = range(980, 1040)
+@pytest.mark.parametrize("keys", [["998", "1.001"], ["998", "1,001"], ["7", "8.000"]])
+def test_a_key_that_may_be_either_of_two_numbers_needs_the_decimal_mark(tmp_path, keys):
+    with pytest.raises(TableError, match=r"line 3: 'trip'.*decimal="):
+        sides(tmp_path, [*keys, "999"])
+
+
+@pytest.mark.parametrize("numbers", [range(980, 1040), range(10**6, 10**6 + 60)])
+@pytest.mark.parametrize(
+    ("mark", "decimal"), [(".", ","), (",", "."), (" ", None), ("'", None), ("\u2019", None)]
+)
+def test_a_key_may_have_thousands(tmp_path, mark, decimal, numbers):
     keys = [f"{n:,}".replace(",", mark) for n in numbers]
     assert sides(tmp_path, keys, decimal=decimal) == [by_text(str(n)) for n in numbers]
 
@@ -166,6 +214,12 @@ def test_csv_and_parquet_have_the_same_split_when_a_key_is_missing(tmp_path, key
         found.append([is_held_out(row["trip"]) for row in read_table(path)[:-1]])
     assert found == [found[0]] * 5
     assert any(found[0])
+
+
+def test_keys_that_parquet_stores_as_bytes_have_the_sides_of_their_text(tmp_path):
+    keys = [f"T{n}" for n in range(60)]
+    pd.DataFrame({"trip": map(str.encode, keys)}).to_parquet(path := tmp_path / "a.parquet")
+    assert read_columns(path).is_held_out("trip").tolist() == list(map(by_text, keys))
 
 
 def test_keys_that_were_always_floats_move_once_and_their_texts_give_the_old_sides(tmp_path):
