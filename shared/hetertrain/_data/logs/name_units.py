@@ -7,15 +7,19 @@ unit of the requested quantity, and if no other signal shows it to be a label, a
 import re
 from collections.abc import Iterator
 from functools import lru_cache
+from itertools import product
 
 from hetertrain._data.logs.log import Log, Signal
 from hetertrain_core.base.errors import LogError, SignalError
 from hetertrain_core.protocol.signals.units import is_same_unit, is_unit, standard_unit, units_like
 
-_SEPARATORS = " _-.,:;*|/()[]{}<>"
+_SEPARATORS = " _-.,:;*|/()[]{}<>?\N{REPLACEMENT CHARACTER}"
 _SEPARATOR = f"[{re.escape(_SEPARATORS)}]"
 _GAP = re.compile(f"{_SEPARATOR}+")
-_JOINED = r"(?i:(?=(?:k?mph|kph|kmh)$)|(?<=temp)(?=[cf]$))|(?<=[A-Z\d])(?=mV$)"
+_JOINED = (
+    r"(?i:(?=(?:k?mph|kph|kmh)$)|(?<=temp)(?=[cf]$))|(?<=[A-Z\d])(?=mV$)"
+    r"|(?<=[\u3000-\ud7af])(?=[A-Za-z])"
+)
 """The places where a unit is clear without a separator, as in ``speedmph`` and ``Cell1mV``."""
 _WORD_START = re.compile(
     f"(?:^|(?<={_SEPARATOR})|(?<=[a-z])(?=[A-Z])|(?=[°º℃℉%])|{_JOINED})(?!{_SEPARATOR}|$)"
@@ -39,7 +43,7 @@ _ALSO_WORDS = re.compile(
 _DOUBTFUL = re.compile(
     r".|.*\b(min|in|atm|volt|amp|t)|(?!.*(curr|amp|strom|\bi\b)).*\ba|.*phase.*\b[avw]"
     r"|.*(t[iy]re|wheel|brake|axle|disc|rotor|motor|inverter|damper|seat).*\bf"
-    r"|.*(sensor|probe|channel|zone) [cfgkm]"
+    r"|.*(sensor|probe|channel|zone|type) [cfgkm]"
 )
 """Names, as words in lower case, whose last word is as likely no unit."""
 _OTHER_LABELS = {"f": "r|b|e|h|rear", "a": "b", "c": "b", "k": "j|l", "l": "r", "m": "l|n|r"}
@@ -49,6 +53,29 @@ _QUALIFIER = re.compile(r"|\d+|[xyz]|avg|mean|min|max|raw|filt\w*")
 """What may follow even a unit that is also a word, as in ``accel_g_x``."""
 _DENOMINATOR = re.compile(r".*\b(per \S+|(k?wh|m?l|k?g|100) (km|miles?|kwh))")
 _UNCONVERTED = re.compile(r"(?<![a-z])(gal|gallons?|mpg|gp[hm])(?= ?\d*$)")
+_QUANTITY = re.compile(
+    r"\b(?>temp(erature)?|acc(el(eration)?)?[xyz]?|speed|dist(ance)?|odo(meter)?|alt(itude)?|height"
+    r"|elev(ation)?|range|weight|mass|voltage|vbatt?|current|power|energy|torque|pressure|boost"
+    r"|fuel|duration|angle|yaw|pitch|roll)"
+)
+"""A word that a unit may be joined to, and after which even a single letter may be a unit."""
+_ONLY_WORDS = re.compile(
+    r"(in|mins?|atm|volts?|amps?|o[cf]|foot|meter|second|c pillar|f ([lr]|left|right)|k type) "
+)
+"""Within a name, these begin no unit."""
+_RARE_SPELLINGS = {"mi/h": r"\w*mph\w*|milesperhour", "km/h": r"\w*(kph|kmh|kmperh)\w*"}
+_RARE_SPELLINGS |= {"m/s": "v[xyz]?mps|mpsec", "degF": "fahr|farenheit", "g": "gs|grams?"}
+_RARE_SPELLINGS |= {"bar": "bar[ag]", "kPa": "kpa[ag]", "psi": "psid", "kg": "kgs", "kW": "kwe"}
+_RARE_SPELLINGS |= {"lb": "lbm|pounds?", "yd": "yards?|yds", "kWh": "kwhrs?", "kn": "kias|ktas"}
+_RARE_SPELLINGS |= {"mV": "mv(rms|dc|olts?)", "mA": "ma(rms|dc|mps?)", "rad/s": "radsec"}
+_UNKNOWN_UNITS = {"kg": "oz|ounces?|tons?", "m": "dm|[uμ]m|nm|kft", "s": "days", "Wh": "kcal|btu"}
+_UNKNOWN_UNITS |= {"Pa": "torr|mb|mmh2o|kgfcm2", "Nm": "kgf?m|ncm|inlbs?|(m|da)nm"}
+_UNKNOWN_UNITS |= {"l": "[cdu]l|(us)?gal(lon)?s?", "Wh/km": "kwh(per)?(100)?(km|mi)"}
+_UNKNOWN_UNITS |= {"m/s2": "cms2|(kmh|mph)(per)?s", "%": "fraction|permille|ppm"}
+"""Units that cannot be converted, under a known unit of their quantity."""
+_PREFIX = re.compile(r"(?:milli|centi|deci|[mc])(?=deg|rad|dps)|(?:milli|centi|deci)(?=.)")
+_SCALED = re.compile(r"(?<=[ _])(?:(?:milli|centi|deci)_?|da|[mkcd])$")
+"""A prefix before a unit that is known only without it, as in ``temp_mC`` and ``motor_krpm``."""
 _WORDS_MAX = 4
 """The longest spelling of a unit, such as ``meters per second squared``."""
 
@@ -125,16 +152,50 @@ def _readings(log: Log, name: str, wanted: str) -> tuple[list[str], bool]:
             if found and (not is_word or _QUALIFIER.fullmatch(rest) or name[end] in ")]"):
                 if _is_label(log, stem, ending, rest):
                     return [], False
+                if prefix := _SCALED.search(name[: name.rindex(ending, 0, end)]):
+                    return [prefix[0] + ending], False
                 is_joined = ending not in clear or name[end : end + 1].isdigit()
                 may_mislead = is_joined or _DOUBTFUL.fullmatch(_words(name[:end]))
                 is_doubtful = is_word and ending.isalpha() and may_mislead
                 # The unit in ``time_to_10_km_sign`` or ``stop_100km`` belongs to the number.
                 number = r"\d$" if rest else r" \d+$"
                 is_amount = (rest or is_joined) and re.search(number, stem)
-                return found, is_whole and not is_doubtful and not is_amount
+                is_average = ending == "ma" and rest[:1].isdigit()
+                return found, is_whole and not (is_doubtful or is_amount or is_average)
             if unit and not is_word:
                 break
-    return [], False
+    return _hint(log, name, similar), False
+
+
+def _hint(log: Log, name: str, similar: list[str]) -> list[str]:
+    """Return the units that some words within a name may mean, as in ``alt_ft_msl``.
+
+    ``similar`` has the units of the requested quantity. A hint justifies only a refusal.
+    """
+    words = _QUANTITY.sub(r"\g<0> ", _words(name)).split()
+    for size, start in product(range(_WORDS_MAX, 0, -1), range(len(words))):
+        stem, own, rest = words[:start], words[start : start + size], words[start + size :]
+        text = "".join(own)
+        is_placed = _QUANTITY.fullmatch(stem[-1]) if stem and len(text) == 1 else stem
+        if len(own) < size or _ONLY_WORDS.match(" ".join(own + rest) + " "):
+            continue
+        if _ALSO_WORDS.fullmatch(text) and not (is_placed or text == "g"):
+            continue
+        if any(re.fullmatch(_UNKNOWN_UNITS.get(each, ""), text) for each in similar):
+            return [" ".join(own)]
+        if (bare := _PREFIX.sub("", text)) != text and _spelt([bare], similar):
+            return [text]
+        if found := _spelt(own, similar):
+            return [] if _is_label(log, " ".join(stem), text, " ".join(rest)) else found
+    return []
+
+
+def _spelt(words: list[str], similar: list[str]) -> list[str]:
+    """Return those of some units that words in lower case spell."""
+    text = "".join(words)
+    known = {standard_unit(glue.join(words)) for glue in ("", "/", " ")}
+    known |= {unit for unit, pattern in _RARE_SPELLINGS.items() if re.fullmatch(pattern, text)}
+    return [each for each in similar if each in known or _fold(each) == text]
 
 
 def _is_label(log: Log, stem: str, ending: str, rest: str) -> bool:

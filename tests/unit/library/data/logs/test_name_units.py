@@ -23,10 +23,11 @@ def value(path, name, unit, **options):
 MPH, G = 80.4672, 490.3325
 CONVERTED = {
     ("°C", 10): "Pack T1 F|Temp F|temp_f|TEMP_F|packTempF|Temp°F|Temp °F|temp_deg_f|Temp℉|"
-    "Oil Fahrenheit|brake_temp_degF|temp in F|temp_f_avg|temp_degF_front|tempf|Temp*F",
+    "Oil Fahrenheit|brake_temp_degF|temp in F|temp_f_avg|temp_degF_front|tempf|Temp*F|Temp ?F",
     ("°F", 122): "Temp C|cell_temp_c|Motor Temp C|coolant_celsius",
     ("°C", -223.15): "temp_K|ambient_kelvin",
-    ("V", 0.05): "Max CP mV|cell_mv|CELL_MV|cellMv|cell-millivolts|Cell 1 mV|U/mV|Cell1mV|HVmV",
+    ("V", 0.05): "Max CP mV|cell_mv|CELL_MV|cellMv|cell-millivolts|Cell 1 mV|U/mV|Cell1mV|HVmV|"
+    "电压mV",
     ("m/s", 50 / 3.6): "speedkmh|SPEEDKPH|gpsspeedkmph",
     ("rad/s", 50 * math.pi / 180): "yawRateDegPerSec|yaw_degps",
     ("mV", 50_000): "Cell 1 V|pack_v|Pack Volts",
@@ -118,6 +119,14 @@ def test_another_unit_of_the_requested_quantity_is_converted(tmp_path, request_,
         ("camera_fps", "Hz"),
         ("epsi", "rad"),
         ("wheel_speed_F1", "km/h"),
+        ("alt_ft_msl", "ft"),
+        ("p_barg", "bar"),
+        ("brake_f_temp", "°C"),
+        ("temp_of_oil", "°C"),
+        ("temp_f_out|temp_r_out", "°C"),
+        ("atm_pressure", "hPa"),
+        ("dist_min_front", "m"),
+        ("phase_w_power", "kW"),
     ],
 )
 def test_a_label_or_the_requested_unit_changes_nothing(tmp_path, names, unit):
@@ -147,6 +156,22 @@ def test_a_label_or_the_requested_unit_changes_nothing(tmp_path, names, unit):
         ("yaw_rate_rad", "rpm", "rad/s", 1500 / math.pi),
         ("dist_to_10_km_sign", "m", "km", 50_000),
         ("fuel_gal", "l", "ml", 0.05),
+        ("alt_ft_msl", "m", "ft", 15.24),
+        ("temp_F_coolant", "°C", "°F", 10),
+        ("temperaturef", "°C", "°F", 10),
+        ("g_lat", "m/s^2", "g", G),
+        ("speed_m_s_front", "km/h", "m/s", 180),
+        ("MPHSpeed", "km/h", "mph", MPH),
+        ("MilesDriven", "km", "mi", MPH),
+        ("VBATMV", "V", "mV", 0.05),
+        ("temp_mC", "°C", "°F", 10),
+        ("motor_krpm", "deg/s", "rpm", 300),
+        ("p_barg", "kPa", "bar", 5000),
+        ("gyro_mdps", "deg/s", "rpm", 300),
+        ("weight_tons", "kg", "t", 50_000),
+        ("cons_kwh_100km", "Wh/km", "Wh/mi", 50 / 1.609344),
+        ("temp_type_k", "°C", "K", -223.15),
+        ("current_ma5", "A", "mA", 0.05),
     ],
 )
 def test_an_ending_with_two_meanings_is_refused(tmp_path, reports, name, unit, stored, right):
