@@ -5,7 +5,8 @@ Two files whose values are no copies are *rivals* in these cases:
 
 - Their paths differ only in words for sensors or places, as ``left`` and ``right``. They also cover
   the same time, or the signal's name says nothing, as ``x`` or ``value``.
-- They are numbered parts such as ``can0`` and ``can1``, and begin and end together.
+- They are parts such as ``can0`` and ``can1``, or ``probe_a`` and ``probe_b``. They overlap by
+  their dates, or begin and end together.
 - They lie in one folder, and their names are no vehicles' or drives'. Their values for the same
   dates are unlike, or merely differ while the files begin and end together.
 - They lie in one folder, have no dates, and differ in words. They begin and end together, and do so
@@ -36,13 +37,18 @@ _SENSOR = re.compile(
     r"|(acc?el|beschl|gyr|giro|magn|gravi|orient|rotat|attitud|compass|baro|locat|temper|humid"
     r"|pressur|volt|torque|throttl|steer|uncal)\w*"
     r"|left|right|front|rear|[fr][lr]|lf|links|rechts|vorne?|hinten"
-    r"|engine|motor|battery|inverter|powertrain|pt|chassis|body"
+    r"|engine|motor|battery|inverter|powertrain|pt|chassis|body|bms|mcu|gearbox"
     r"|coolant|oil|water|fuel|cabin|ambient|intake|exhaust|(in|out)(let|side)|pitch|roll|yaw"
 )
 _PART = re.compile("can|ch|channel|ecu|wheel|t[iy]re|axle|cell|motor|sensor|probe|thermocouple")
 _FILLERS = frozenset(("data", "log", "raw", "sensor", "wheel", "field", "rate", "vector"))
 _MANOEUVRE = re.compile(r"turn|lane|curve|test[\d_ -]*\.", re.IGNORECASE)
-_VEHICLE = re.compile(r"\b(car|vehicle|truck|van|driver)\b|\b(bus|drive|route|run|trip) \d")
+_VEHICLE = re.compile(
+    r"\b(car|veh|vehicle|truck|van|taxi|tractor|scooter|bike|fahrzeug|[lp]kw|driver)\b"
+    r"|\b(bus|drive|route|run|trip) \d"
+)
+_COUNTED = re.compile(r"((data)?log|file|session|rec) \d+")
+"""The files that a logger numbers, one for each start."""
 _DRIVE = re.compile(r"\b(route|run|trip)\b")
 _SERIAL = re.compile(r"[\dA-Z]{17}|[\dA-Fa-f]{8}(-[\dA-Fa-f]{4,}){1,4}")
 """A VIN or a logger's session, as the name of a file."""
@@ -141,10 +147,10 @@ def _rivals(pairs: set[Pair], signal: str) -> Iterator[Pair]:
     for one, two in pairs:
         is_dated, coincide = _timing(one, two)
         is_named = (coincide or is_dated or is_generic) and _name_sensors(one, two)
-        if is_named or (coincide and _name_parts(one, two, is_dated)):
+        if is_named or ((coincide or is_dated) and _name_parts(one, two, is_dated)):
             if not _are_copies(*_at_same_times(one, two, signal), share=0):
                 yield one, two
-        elif (is_dated or coincide) and _may_share_drive(one, two, is_dated):
+        elif (is_dated or coincide) and _may_share_drive(one, two, is_dated, coincide):
             values = _at_same_times(one, two, signal, 0 if coincide else 2 / 3)
             if not len(values[0]) or _are_copies(*values, share=0.1):
                 continue
@@ -170,8 +176,8 @@ def _timing(one: FileSpan, two: FileSpan) -> tuple[bool, bool]:
 
 
 def _name_parts(one: FileSpan, two: FileSpan, is_dated: bool) -> bool:
-    """Tell whether two paths differ in a part's number. ``accel_1`` may number undated drives."""
-    own = one.own_terms(two) if one.words == two.words else []
+    """Tell whether two paths differ in a part's label. ``accel_1`` may number undated drives."""
+    own = one.own_terms(two) if all(len(each) == 1 for each in one.words ^ two.words) else []
     words = [one.before(n) for n in own if len(one.terms[n][0]) < 3]
     if is_dated:
         return any(_PART.fullmatch(each) or _SENSOR.fullmatch(each) for each in words)
@@ -190,13 +196,19 @@ def _name_sensors(one: FileSpan, two: FileSpan) -> bool:
     )
 
 
-def _may_share_drive(one: FileSpan, two: FileSpan, is_dated: bool) -> bool:
+def _may_share_drive(one: FileSpan, two: FileSpan, is_dated: bool, coincide: bool) -> bool:
     """Rule out other folders, names such as ``car_a`` and ``car_b``, and numbered undated files."""
     stem = basename(split_name(one.name)[0])
     if dirname(one.name) != dirname(two.name) or _SERIAL.fullmatch(stem):
         return False
-    own = ",".join(f"{one.before(n)} {one.terms[n][0].casefold()}" for n in one.own_terms(two))
-    if _VEHICLE.search(own) or (one.words, one.numbers) == (two.words, two.numbers):
+    own, other = (
+        ",".join(f"{a.before(n)} {a.terms[n][0].casefold()}" for n in a.own_terms(b))
+        for a, b in ((one, two), (two, one))
+    )
+    if all(_VEHICLE.search(each) for each in (own, other) if each):
+        return False
+    # A logger without a battery for its clock begins every drive at the same date.
+    if _COUNTED.fullmatch(own) and abs(one.began - two.began) < 10 and not coincide:
         return False
     return is_dated or (one.numbers == two.numbers and not _DRIVE.search(own))
 

@@ -78,6 +78,12 @@ def test_a_files_name_chooses_the_sensor(tmp_path, pattern, one, two, column, st
         ("intake/log.csv", "exhaust/log.csv", JUNE, 30, "value"),
         ("thermocouple1.csv", "thermocouple2.csv", 0, 30, "Temp"),
         ("acc_x/log.csv", "acc_y/log.csv", 0, 30, "value"),
+        ("sensor_a/data.csv", "sensor_b/data.csv", JUNE, 30, "Temp"),
+        ("sensor1/data.csv", "sensor2/data.csv", JUNE, 100, "Temp"),
+        ("probe_a.csv", "probe_b.csv", 0, 30, "Temp"),
+        ("bms/0601.csv", "mcu/0601.csv", JUNE, 100, "Temp"),
+        ("driver_seat.csv", "passenger_seat.csv", JUNE, 30, "Temp"),
+        ("log1.csv", "log2.csv", JUNE, 30, "Temp"),
     ],
 )
 def test_the_sensors_of_a_single_drive_are_noticed(tmp_path, one, two, start, seconds, column):
@@ -124,6 +130,12 @@ def test_drives_of_a_logger_whose_clock_restarts_at_one_date_are_all_read(tmp_pa
     assert len(means(tmp_path, "Speed")) == 3
 
 
+def test_such_drives_may_have_unlike_values(tmp_path):
+    for n in range(3):
+        write(tmp_path / f"LOG{n:03}.csv", 90 - 20 * n, JUNE, 30 + 20 * n, column="SoC")
+    assert sorted(means(tmp_path, "SoC")) == [50, 70, 90]
+
+
 @pytest.mark.parametrize("suffix", ["log", "asc", "blf"])
 def test_two_buses_may_have_a_file_each(tmp_path, suffix):
     (dbc := tmp_path / "car.dbc").write_text(DBC)
@@ -151,6 +163,8 @@ def test_two_buses_may_have_a_file_each(tmp_path, suffix):
         ("car_a car_b", JUNE, "Speed"),
         ("car1 car2", JUNE, "z"),
         ("bus_12 bus_14", JUNE, "Speed"),
+        ("veh_1 veh_2", JUNE, "Speed"),
+        ("taxi12 taxi14", JUNE, "Speed"),
         ("model_x model_y", 0, "Speed"),
         ("WVWZZZ1KZAW000001 WVWZZZ1KZAW000002", JUNE, "Speed"),
         ("00000001-60FEB8E3 00000002-60FEB68B", JUNE, "Speed"),
