@@ -159,6 +159,7 @@ class CsvFile:
         if not all(samples.values()):
             raise TableError(f"{path} is empty: a table needs a header row")
         headers = [h for each in samples.items() if (h := header_in(*each, is_first=bool(given)))]
+        headers = [h for h in headers if not any(g.has_data(h, samples) for g in headers)]
         headers.sort(key=lambda header: header.rank)
         if not headers:  # One column, or rows that fit no header: reading them says which.
             separator = max(samples, key=lambda each: len(samples[each][0][1]))
@@ -194,6 +195,12 @@ class CsvFile:
                 f"the rows have more cells than this header, and {name!r} seems to have an "
                 "unquoted comma, as in 12,345, which shifts the later columns: quote such cells, "
                 "or set trailing_separator if the rows only end in a comma",
+            )
+        if shifts.has_row_names:
+            raise self._error(
+                self.header_line,
+                "the rows have a cell more than this header, and begin with a row number: name "
+                "that column, or save the table without row names",
             )
         return shifts
 

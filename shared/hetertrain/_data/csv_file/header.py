@@ -6,7 +6,7 @@ A header has text in them, and data has values.
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 
@@ -41,6 +41,14 @@ class HeaderRow:
     def rank(self) -> tuple[int, int, int]:
         """Lowest for the likeliest header."""
         return self.misfits, self.line, -len(self.cells)
+
+    def has_data(self, rival: HeaderRow, samples: Mapping[str, Sequence[Record]]) -> bool:
+        """Tell whether the header of another separator is one of this header's rows of values.
+
+        Decimal commas give such a rival, which one cut row would otherwise rank first.
+        """
+        rows = (cells for line, cells in samples[self.separator] if line == rival.line > self.line)
+        return any(len(row) == len(self.cells) and any(map(is_value, row)) for row in rows)
 
 
 class Typed:

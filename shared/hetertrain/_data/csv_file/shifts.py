@@ -65,6 +65,13 @@ class Shifts:
         is_wider = self._filled < min(len(self._names), width_of(cells))
         return is_wider or not _splits(cells) <= self._splits
 
+    @property
+    def has_row_names(self) -> bool:
+        """Whether an unnamed first column numbers the rows, as R's ``write.table`` saves them."""
+        if not (self.has_surplus and any(width_of(row) == self.length for row in self._rows)):
+            return False
+        return len({row[0] for row in self._rows if row[0].isdecimal()}) == len(self._rows)
+
     def split_column(self) -> str | None:
         """Return the name of a column that seems to take two cells in every row."""
         if not self.has_surplus:

@@ -65,3 +65,20 @@ def test_an_argument_says_that_rows_only_end_in_a_separator(tmp_path):
     path = write(tmp_path / "a.csv", HEADER, (f"{n},5,400,7," for n in ROWS))
     assert read_table(path, trailing_separator=True)[0].number("volts") == 400
     assert set(read_log(path, trailing_separator=True)["volts"].values) == {400}
+
+
+def test_row_names_without_a_heading_do_not_shift_the_columns(tmp_path):
+    rows = (f'"{n + 1}",7,{n}.5,"{"x" * (n == 30)}"\n' for n in range(60))
+    (path := tmp_path / "a.csv").write_text('"trip","v","note"\n' + "".join(rows))
+    with pytest.raises(TableError, match="line 1:"):
+        read_table(path)
+
+
+@pytest.mark.parametrize("separator", [";", "\t", "|"])
+def test_a_cut_row_does_not_make_the_decimal_comma_the_separator(tmp_path, separator):
+    rows = [f"2026-06-01 07:00:{n:02};{50 + n},5;12,{100 + n};ok\n" for n in range(60)]
+    rows[30] = rows[30][:22]
+    text = "time;v;w;state\n" + "".join(rows)
+    (path := tmp_path / "a.csv").write_text(text.replace(";", separator))
+    table = read_table(path)
+    assert (len(table), table[0].number("v")) == (58, 50.5)
