@@ -14,7 +14,6 @@ from hetertrain_core.aggregation.gate import Seen
 from hetertrain_core.base.errors import SettingsError
 from hetertrain_core.learning.policy import SYNC_PRESETS
 from hetertrain_core.link.downlink.downlink import Downlink
-from hetertrain_core.link.uplink.uplink import Uplink
 from hetertrain_lab.sim.fleet import SimulationResult
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.scenario import load_scenario, parse_scenario
@@ -84,19 +83,27 @@ def test_a_gateways_work_on_a_version_that_a_power_cut_took_counts_exactly(drops
 
 
 @pytest.mark.slow
-def test_an_accepted_update_survives_the_versions_that_a_power_cut_skips(monkeypatch):
-    """With ``max_lag = 0``, the cloud accepts an update on version 0 and restarts at version 32."""
-    drops = "privacy gateways loss reordering outages disks tiers joins roaming"
-    report = Uplink.report
+def test_an_accepted_update_survives_the_versions_that_a_power_cut_skips(tmp_path):
+    """With ``max_lag = 0``, the cloud accepts an update, and restarts 32 versions further on."""
+    scenario = {
+        "name": "power-cut",
+        "seconds": 30.0,
+        "policy": "fedasync",
+        "sync": {"max_lag": 0, "cut_fraction": 1.0, "cut_seconds": 2.0},
+        "vehicles": [
+            {"count": 2, "step_seconds": (0.2, 0.2)},
+            {"count": 1, "step_seconds": (5.0, 5.0)},
+        ],
+        "cloud": {"crash_seconds": 8.0, "disk_seconds": (1.0, 3.0)},
+    }
 
-    def report_as_of_0_8(uplink, state):
-        """The coincidence depends on the timing, and so on the size of heartbeats."""
-        report(uplink, state)
-        uplink.state = replace(uplink.state, classes=None)
+    def has_the_coincidence(seed):
+        (folder := tmp_path / str(seed)).mkdir()
+        fleet = SimulatedFleet(parse_scenario(scenario), seed, folder, is_checked=True)
+        return fleet.run().versions > 32 and fleet.ledger.carried
 
-    monkeypatch.setattr(Uplink, "report", report_as_of_0_8)
-
-    assert simulate(random_scenario(674, tuple(drops.split())), 674).versions > 32
+    # About one seed in five has it, and any change to a frame's size makes those other ones.
+    assert any(map(has_the_coincidence, range(5, 60)))
 
 
 @pytest.mark.slow
