@@ -81,9 +81,12 @@ def test_a_clock_that_is_set_adds_no_time_and_a_thinned_outline_keeps_a_spike():
 def test_recordings_are_shown_with_no_other_extra_than_tables(tmp_path):
     path = tmp_path / "00000001.csv.gz"
     path.write_bytes(gzip.compress(b"time,Speed [km/h]\n0,1\n0.5,3\n"))
-    absent = "asammdf can cantools matplotlib mcap pandas torch fastapi"
+    absent = "asammdf can cantools matplotlib mcap torch fastapi"
+    # pyarrow's compiled code would take a None in ``sys.modules`` for pandas itself.
+    (tmp_path / "pandas.py").write_text("raise ModuleNotFoundError(name='pandas')")
     code = (
         f"import sys; sys.modules.update(dict.fromkeys({absent.split()}))\n"
+        f"sys.path.insert(0, {str(tmp_path)!r})\n"
         "from hetertrain._cli import main\n"
         f"assert main(['data', 'show', {str(path)!r}]) == 0\n"
         f"assert main(['data', 'show', {str(path)!r}, '--plot', 'a.png']) != 0"
