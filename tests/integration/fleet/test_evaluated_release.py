@@ -35,7 +35,6 @@ batch_min = 2
 COUNTS = TASK.replace('return {"score"', 'return {"rows": len(self.rows(node)), "score"')
 
 
-@pytest.mark.soak
 def test_a_packaged_private_job_ends_in_a_release_with_its_metric(fleet) -> None:
     folder, port = fleet.directory, reserve_port()
     trustee = ("--state-directory", str(folder / "trustee"), "--listen-port", str(port))

@@ -113,7 +113,6 @@ def state_of(fleet: Production, release: str) -> str:
     return str(fleet.json("release", "show", release)["state"])
 
 
-@pytest.mark.soak
 def test_a_good_release_reaches_all_in_stages_and_a_bad_one_is_gone_without_hands(
     fleet: Production, programs: Programs
 ) -> None:
