@@ -5,7 +5,7 @@ import json
 from tests.support.paths import ROOT
 from tests.support.plugins.cost_record import read_record, update_record
 
-QUICK_SECONDS_MAX, CI_SECONDS_MAX = 700, 4400
+QUICK_SECONDS_MAX, CI_SECONDS_MAX = 700, 4100
 """CPU seconds on an AMD EPYC."""
 
 
