@@ -15,8 +15,6 @@ from hetertrain._data import csv_file, skipped
 from hetertrain._data.csv_file import body
 from hetertrain_core.base.errors import TableError
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*hold words")
-
 STYLES = [
     lambda r, n: str(n),
     lambda r, n: str(1000 + 7 * n),
@@ -146,7 +144,7 @@ def cells_of(path, options):
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(60), pytest.param(range(60, 200), marks=pytest.mark.slow)], ids=["few", "many"]
+    "seeds", [range(60), pytest.param(range(60, 600), marks=pytest.mark.slow)], ids=["few", "many"]
 )
 def test_csv_columns_are_the_cells_of_the_rows(tmp_path, monkeypatch, seeds):
     for seed in seeds:

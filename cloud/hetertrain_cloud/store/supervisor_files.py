@@ -23,7 +23,8 @@ class ReleasedVersions:
     kept: tuple[int, ...] = ()
     """Those that may come into use, when a release is signed or taken back."""
     decayed_at: int = 0
-    """When a release in use has last decayed, in seconds since 1970; 0: none is decayed."""
+    """The time of the latest decay of a release in use, in seconds since 1970, or 0 if none has
+    decayed."""
     taken_back: tuple[int, ...] = ()
     """Those whose newest release was taken back. The job never rolls back to them by itself."""
 

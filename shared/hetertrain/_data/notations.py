@@ -36,11 +36,16 @@ _BY_CHANCE = 10_000
 _FLIPPED = re.compile(r"[\d.,+-]+[A-Za-z]")
 """One wrong byte gives such a cell, so a single one shows no notation."""
 _ERROR_CODE = re.compile(
-    r"#DIV/0!|-?1\.#\w+|e[_-]?\d+|.*(err|fail|fault|timeout|invalid|nan).*", re.IGNORECASE
+    r"#[A-Z/0]+[!?]|-?1\.#\w+|[+-]?inf(inity)?|e[_-]?\d+|.*(err|fail|fault|timeout|invalid|nan).*",
+    re.IGNORECASE,
 )
-"""Words with digits that a spreadsheet, a C library or a sensor writes for a missing value."""
 _GLUED = re.compile(r"[0.,-]*0\.?|.*(0[^\W\d_]{4}|[\0-\x1f\xff\ufffd]).*")
 """The forms that power cuts repeat: a cut number before another one, a word or unwritten bytes."""
+
+
+def is_error_code(cell: str) -> bool:
+    """Tell whether a spreadsheet, a C library or a sensor writes this for a missing value."""
+    return bool(_ERROR_CODE.fullmatch(cell.strip()))
 
 
 def is_frequent(count: int, num_cells: int) -> bool:
@@ -59,7 +64,7 @@ def notation_fault(failed: Mapping[str, int], num_cells: int) -> tuple[str, str]
         One cell that shows a notation, and a phrase with the cause and the remedy that follows the
         column's name. The phrase quotes no cell. The result is None if all cells may be damage.
     """
-    suspects = [cell for cell in failed if not _ERROR_CODE.fullmatch(cell.strip())]
+    suspects = [cell for cell in failed if not is_error_code(cell)]
     count, forms = 0.0, Counter[str]()
     for cell in suspects:
         text = " ".join(cell.replace("\N{MINUS SIGN}", "-").split())

@@ -1,7 +1,6 @@
 """``hetertrain.read_columns``: the columns of a CSV or Parquet file as arrays, for tasks."""
 
 import math
-import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -17,7 +16,7 @@ from hetertrain._data.csv_file.column import CodedCells, CsvColumn, Floats, Posi
 from hetertrain._data.csv_file.numbers import TWO_WAYS
 from hetertrain._data.csv_file.survey import Choice
 from hetertrain._data.logs.split import falls_in_share, standard_key
-from hetertrain._data.notations import is_frequent, notation_fault
+from hetertrain._data.notations import is_error_code, is_frequent, notation_fault
 from hetertrain._data.parquet_file import (
     StoredNumbers,
     TypedColumn,
@@ -191,13 +190,14 @@ class Table:
         fault = notation_fault(failed := Counter(cells), len(self))
         if not fault and len(failed) > 1 and len(cells) > 2 and not np.isfinite(values).any():
             fault = cells[0], "holds text, not numbers: read it with texts"
+        # ERR means that a value is missing, but another word may be a value, as the gear N is.
+        words = [cell for cell in cells if not is_error_code(cell)]
+        if not fault and is_frequent(len(words), len(self)):
+            remedy = "replace them by numbers, or first select the rows by its texts"
+            fault = words[0], f"has {len(words):,} cells with a word instead of a number: {remedy}"
         if fault:
             line = self._of_rows(np.asarray(self._source.lines))[rows[cells.index(fault[0])]]
             raise TableError(f"{path}, line {line}: {name!r} {fault[1]}")
-        # A word may stand for a missing value, as ERR does, or for a value, as the gear N does.
-        if is_frequent(len(cells), len(self)):
-            text = f"{path}: {len(cells):,} cells of {name!r} hold words instead of numbers"
-            warnings.warn(text, stacklevel=3)
 
     def texts(self, name: str) -> NDArray[Any]:
         """Return a column's cells as text.

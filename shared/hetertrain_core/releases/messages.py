@@ -67,8 +67,8 @@ class Release(Message):
     """A ``Manifest``. Its SHA-256 names the release."""
     publisher: Name
     publishers: bytes
-    """The frame of the ``Publishers`` that has its key; empty: this is a placeholder in a stored
-    assignment, and is skipped."""
+    """The frame of the ``Publishers`` that lists the publisher's key. If it is empty, the release
+    is only a placeholder in a stored assignment, and the vehicle skips it."""
     signature: Signature = b""
     """The publisher's signature, over ``hetertrain release``, a line feed, and the manifest."""
     packed: Annotated[

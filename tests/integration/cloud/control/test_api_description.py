@@ -11,7 +11,7 @@ from schemathesis.specs.openapi.checks import negative_data_rejection, positive_
 
 from tests.support.cloud.control import JOB, Bench
 
-EXAMPLES = [3, pytest.param(10, marks=pytest.mark.soak)]
+EXAMPLES = [4, pytest.param(10, marks=pytest.mark.soak)]
 """For each operation."""
 TOO_LARGE = 413
 """A body of any size may be tried, and is refused before it is read."""

@@ -75,11 +75,11 @@ def test_three_power_cuts_are_no_notation(tmp_path, form):
 
 
 @pytest.mark.parametrize(
-    "cell", ["#DIV/0!", "Err:502", "ERR 5", "I2C error", "E01", "1.#QNAN", "-1.#IND"]
+    "cell",
+    ["#DIV/0!", "Err:502", "ERR 5", "I2C error", "E01", "1.#QNAN", "-1.#IND", "#REF!", "inf"],
 )
 def test_an_error_code_is_a_word_although_it_has_digits(tmp_path, cell):
-    with pytest.warns(UserWarning, match="'load'"):
-        assert read_columns(path := loads(tmp_path, [cell] * 20)).has_numbers("load").sum() == 80
+    assert read_columns(path := loads(tmp_path, [cell] * 20)).has_numbers("load").sum() == 80
     assert read_log(path, ["load"]).skipped_cells == 20
 
 
@@ -98,9 +98,12 @@ def test_a_column_without_any_number_does_not_lose_all_its_rows(tmp_path, cells,
         read_columns(path).has_numbers("load")
 
 
-def test_frequent_words_are_left_out_with_a_warning(tmp_path):
-    with pytest.warns(UserWarning, match="'load'"):
-        assert read_columns(loads(tmp_path, ["N"] * 20)).has_numbers("load").sum() == 80
+@pytest.mark.parametrize("word", ["N", "off"])
+def test_frequent_words_may_be_values_and_are_refused(tmp_path, word):
+    table = read_columns(loads(tmp_path, [word] * 20))
+    with pytest.raises(TableError, match="'load' has 20 "):
+        table.has_numbers("load")
+    assert table[table.texts("load") != word].has_numbers("load").sum() == 80
 
 
 @pytest.mark.parametrize(
